@@ -83,6 +83,12 @@ tests:
       - { series: 'kvbus_member_state{job="kv", instance="b", member="n3", state="silent"}', values: "1x20" }
       - { series: 'kvbus_member_state{job="kv", instance="a", member="n1", state="silent"}', values: "0x20" }
       - { series: 'kvbus_member_state{job="kv", instance="b", member="n1", state="silent"}', values: "1x20" }
+      - { series: 'kvbus_gossip_status{job="kv", instance="a", member="n3", status="down"}', values: "1x20" }
+      - { series: 'kvbus_gossip_status{job="kv", instance="b", member="n3", status="down"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="a", member="n3", condition="flapping"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="b", member="n3", condition="flapping"}', values: "1x20" }
+      - { series: 'kvbus_read_only{job="kv", instance="b"}', values: "1x20" }
+      - { series: 'kvbus_flush_wait_seconds{job="kv", instance="b"}', values: "0+60x20" }
       - { series: 'kvbus_fsync_wait_seconds{job="kv", instance="a"}', values: "0.2x20" }
       - { series: 'kvbus_fsync_wait_seconds{job="kv", instance="b"}', values: "0+60x20" }
     promql_expr_test:
@@ -91,6 +97,29 @@ tests:
         exp_samples:
           - { labels: '{alertname="KvbusMemberHung", member="n2"}', value: 1 }
           - { labels: '{alertname="KvbusMemberHung", member="n3"}', value: 1 }
+
+  - name: n3 flaps and blames its peers, n4 is slow, n5 is restarted repeatedly and n1 cannot flush
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="n2"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="n3"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n1", member="n3", condition="flapping"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n2", member="n3", condition="flapping"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n3", member="n1", condition="flapping"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n2", member="n1", condition="flapping"}', values: "0x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n1", member="n4", condition="slow"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n1", member="n5", condition="restarting"}', values: "1x20" }
+      - { series: 'kvbus_flush_wait_seconds{job="kv", instance="n1"}', values: "0+60x20" }
+      - { series: 'kvbus_flush_wait_seconds{job="kv", instance="n2"}', values: "2x20" }
+    promql_expr_test:
+      - eval_time: 5m
+        expr: sum by (alertname, severity, member, instance) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - { labels: '{alertname="KvbusMemberFlapping", severity="critical", member="n3"}', value: 1 }
+          - { labels: '{alertname="KvbusMemberSlow", severity="warning", member="n4"}', value: 1 }
+          - { labels: '{alertname="KvbusMemberRestarting", severity="warning", member="n5"}', value: 1 }
+          - { labels: '{alertname="KvbusCannotFlush", severity="warning", instance="n1"}', value: 1 }
 
   - name: a link is down between two running members
     interval: 1m

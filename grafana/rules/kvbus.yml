@@ -40,6 +40,19 @@ groups:
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
           or min by (job, namespace, cluster, member) (kvbus_member_state{state="down"}
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) == 1
+      # A blocked node serves no metrics, so its peers report it. A node that runs behind a stalled fsync reports itself.
+      - record: job_member:kvbus_member_hung:most
+        expr: >-
+          avg by (job, namespace, cluster, member) (kvbus_member_state{state="silent"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
+          or max by (job, namespace, cluster, member) (label_replace((kvbus_fsync_wait_seconds >= 5)
+          * on (job, namespace, instance) group_left (cluster, node) instance:kvbus_cluster:last,
+          "member", "$1", "node", "(.*)"))
+      # The conditions that most of a member's peers report.
+      - record: job_member_condition:kvbus_member_condition:most
+        expr: >-
+          avg by (job, namespace, cluster, member, condition) (kvbus_member_condition
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
 
       - alert: KvbusNoNodeAnswers
         expr: >-
@@ -51,27 +64,49 @@ groups:
           summary: "No node {{ with $labels.cluster }}of {{ . }} {{ end }}{{ with $labels.namespace }}in {{ . }} {{ end }}responds to Prometheus."
           runbook: docs/operations/runbooks.md#kvbusnonodeanswers
 
+      # A hung member sends no heartbeats either, but one fault should raise one critical alert.
       - alert: KvbusMemberDown
-        expr: job_member:kvbus_member_down:most
+        expr: job_member:kvbus_member_down:most unless job_member:kvbus_member_hung:most
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is down or isolated by a network partition."
           runbook: docs/operations/runbooks.md#kvbusmemberdown
 
-      # A blocked node serves no metrics, so its peers report it. A node that runs behind a stalled fsync reports itself.
       - alert: KvbusMemberHung
-        expr: >-
-          avg by (job, namespace, cluster, member) (kvbus_member_state{state="silent"}
-          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
-          or max by (job, namespace, cluster, member) (label_replace((kvbus_fsync_wait_seconds >= 5)
-          * on (job, namespace, instance) group_left (cluster, node) instance:kvbus_cluster:last,
-          "member", "$1", "node", "(.*)"))
+        expr: job_member:kvbus_member_hung:most
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is connected, but it or its disk does not respond."
           runbook: docs/operations/runbooks.md#kvbusmemberhung
+
+      # The short outages of a flapping member fire neither of the two alerts above.
+      - alert: KvbusMemberFlapping
+        expr: >-
+          job_member_condition:kvbus_member_condition:most{condition="flapping"}
+          unless on (job, namespace, cluster, member) ALERTS{alertname=~"KvbusMember(Down|Hung)", alertstate="firing"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} keeps failing and returning."
+          runbook: docs/operations/runbooks.md#kvbusmemberflapping
+
+      - alert: KvbusMemberSlow
+        expr: job_member_condition:kvbus_member_condition:most{condition="slow"}
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} keeps responding late."
+          runbook: docs/operations/runbooks.md#kvbusmemberslow
+
+      - alert: KvbusMemberRestarting
+        expr: job_member_condition:kvbus_member_condition:most{condition="restarting"}
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} is being stopped and started repeatedly."
+          runbook: docs/operations/runbooks.md#kvbusmemberrestarting
 
       - alert: KvbusLinkDown
         expr: >-
@@ -143,7 +178,7 @@ groups:
           runbook: docs/operations/runbooks.md#kvbusdiskfilling
 
       - alert: KvbusReadOnly
-        expr: kvbus_read_only == 1
+        expr: kvbus_read_only == 1 unless kvbus_fsync_wait_seconds >= 5
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -181,6 +216,14 @@ groups:
         annotations:
           summary: "Flushes, compactions or other jobs of {{ $labels.instance }} are failing repeatedly."
           runbook: docs/operations/runbooks.md#kvbusmaintenancefails
+
+      - alert: KvbusCannotFlush
+        expr: kvbus_flush_wait_seconds >= 30 unless kvbus_read_only == 1 unless kvbus_fsync_wait_seconds >= 5
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has been unable to flush for {{ $value | humanizeDuration }}."
+          runbook: docs/operations/runbooks.md#kvbuscannotflush
 
       - alert: KvbusCompactionBehind
         expr: kvbus_level0_depth > 16 or kvbus_frozen_memtables > 3

@@ -33,6 +33,10 @@ _LOOK_UP_SECONDS = 2.0
 """The time limit for resolving a host name and trying its addresses. An unresponsive DNS server would take 10 s."""
 
 
+CONDITIONS = ("flapping", "slow", "restarting")
+"""The fields of a ``topology`` reply that list members with a recurring or partial fault."""
+
+
 @dataclass(frozen=True, slots=True)
 class NodeView:
     """A member as described in one node's ``topology`` reply."""
@@ -58,6 +62,8 @@ class NodeView:
     """Whether the member is a witness, which votes in CP keyspaces and holds no data."""
     is_hung: bool = False
     """Whether the member is connected but has stopped responding."""
+    conditions: tuple[str, ...] = ()
+    """Those of ``CONDITIONS`` that the member has."""
 
 
 _chosen_key: list[str | Path] = []
@@ -120,6 +126,9 @@ def node_views(topology: Mapping[str, object], reached: str) -> list[NodeView]:
             node_id=str(entry.get("node_id") or ""),
             is_witness=bool(entry.get("witness")),
             is_hung=entry["name"] in cast("Sequence[str]", topology.get("hung", ())),
+            conditions=tuple(
+                each for each in CONDITIONS if entry["name"] in cast("Sequence[str]", topology.get(each, ()))
+            ),
         )
         for entry in cast("Sequence[Mapping[str, object]]", topology["nodes"])
     ]

@@ -4,7 +4,7 @@ ZeroMQ's own thread answers heartbeats, so the connections of a node stay open w
 detector therefore probes its links, and reports a link as down if no frame follows. Any frame restores the link. The
 rest of the node handles a hung peer exactly as it handles a dead one.
 
-A peer that keeps answering late is *slow*. Its link stays up, but reads, forwarders and clients prefer other members.
+A peer that keeps answering late is *slow*. Its link stays up, but nodes and clients prefer other members.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvbus.core.links import Impairment, Links
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
 _CHECK_SECONDS = 0.5
 _TIMEOUT_SECONDS = 1.75
@@ -27,7 +27,8 @@ _MAX_GAP_SECONDS = 1.0
 _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
 _LATE_PROBES = 3
-"""A peer is slow after this many consecutive probes that it did not answer before the next check."""
+"""A peer is slow if it has been late at this many recent checks. It is late if the previous probe is unanswered."""
+_RECENT_CHECKS = 8
 _SLOW_SECONDS = 3.0
 """A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
@@ -36,13 +37,16 @@ _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 
 @dataclass(slots=True)
 class _Peer:
-    """A connected peer. ``waited_seconds`` is the age of its oldest unanswered probe, or None if there is none."""
+    """A connected peer. ``waited_seconds`` is the age of its oldest unanswered probe, or None if there is none.
+
+    ``late_checks`` has one bit for each recent check, with the latest one lowest.
+    """
 
     waited_seconds: float | None = None
     pause_seconds: float = 0.0
     paused_at: float = 0.0
     probed_at: float = -inf
-    late_probes: int = 0
+    late_checks: int = 0
     slow_until: float = -inf
 
 
@@ -51,6 +55,8 @@ class HangDetector:
 
     Attributes:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
+        failing: The peers that are hung, or that would be without the allowance for their earlier pauses, and the slow
+            peers. A congested link to another data centre does not count, because it is not the fault of a member.
     """
 
     def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
@@ -58,6 +64,7 @@ class HangDetector:
         self._unanswered = clock.unanswered
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = 0.0
+        self.failing: NodeMask = 0
 
     def step(self, tick: Tick, out: Effects) -> Tick:
         """Return ``tick`` with a link event for each peer that has begun or ceased to hang."""
@@ -89,12 +96,15 @@ class HangDetector:
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
+        self.failing = 0
         for peer, state in self._peers.items():
-            state.late_probes = state.late_probes + 1 if peer in self._unanswered else 0
-            if state.late_probes >= _LATE_PROBES:
+            state.late_checks = (state.late_checks << 1 | (peer in self._unanswered)) % (1 << _RECENT_CHECKS)
+            if state.late_checks & 1 and state.late_checks.bit_count() >= _LATE_PROBES:
                 state.slow_until = now + _SLOW_SECONDS
+            if now < state.slow_until and (peer not in links.delays or self._topology.members[peer].dc == links.dc):
+                self.failing |= 1 << peer
             is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
-            is_due = state.late_probes or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
+            is_due = state.late_checks or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
@@ -102,8 +112,9 @@ class HangDetector:
             if state.waited_seconds is not None:
                 state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
                 self._probe(peer, now, out)
-                timeout_seconds = _TIMEOUT_SECONDS + state.pause_seconds + links.delays.get(peer, 0.0)
-                if state.waited_seconds >= timeout_seconds and not links.hung >> peer & 1:
+                timeout_seconds = _TIMEOUT_SECONDS + links.delays.get(peer, 0.0)
+                self.failing |= (state.waited_seconds >= timeout_seconds) << peer
+                if state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.hung >> peer & 1:
                     timed_out.append(peer)
             elif is_due and self._probe(peer, now, out):
                 state.waited_seconds, state.probed_at = 0.0, now

@@ -46,8 +46,10 @@ _CONGESTION_SECONDS = 1.0
 class Impairment(IntEnum):
     """The reasons to prefer another member to a reachable one. Each outweighs all smaller ones together."""
 
+    PROBATION = 1
     SLOW = 2
     FULL = 4
+    STOPPING = 8
     SILENT = 16
 
 
@@ -382,6 +384,10 @@ class Links:
         self.marked[impairment], self._impaired = peers, 0
         for mask in self.marked.values():
             self._impaired |= mask
+
+    def unreliable(self) -> NodeMask:
+        """Return the reachable peers that are slow or on probation."""
+        return self._impaired and self._up & (self.marked[Impairment.SLOW] | self.marked[Impairment.PROBATION])
 
     def rank(self, node: NodeIndex, now: float, need: Need = Need.REQUEST) -> int:
         """Return the sum of a node's impairments that matter for ``need``. A lower rank is better, and 0 is healthy."""

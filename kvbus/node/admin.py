@@ -14,6 +14,7 @@ from kvbus.cluster.change_requests import TOPOLOGY_OPERATIONS
 from kvbus.cluster.clock import ClusterClock
 from kvbus.cluster.gossip import Gossip
 from kvbus.cluster.membership import Membership
+from kvbus.cluster.peer_outages import PeerOutages
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.faults import link_rules
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
@@ -88,6 +89,7 @@ class NodeView(Protocol):
     modes: Mapping[str, Mode]
     capabilities: Mapping[str, Capabilities]
     links: Links
+    outages: PeerOutages
     gossip: Gossip
     clock: ClusterClock | None
     engine: Engine
@@ -262,6 +264,7 @@ class AdminRequests:
         )
         if hung := node.links.hung & topology.member_mask:
             reply["hung"] = topology.names(hung)
+        reply |= {name: topology.names(mask) for name, mask in node.outages.conditions(tick.now).items() if mask}
         raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]
         if raft_keyspaces:
             reply["raft_keyspaces"] = raft_keyspaces

@@ -15,6 +15,7 @@ from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Digest, Gossip
 from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
+from kvbus.cluster.peer_outages import STOPPING
 from kvbus.cluster.readiness import Readiness
 from kvbus.config.loader import NodeConfig
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
@@ -23,7 +24,14 @@ from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
 from kvbus.core.topology import Topology
-from kvbus.core.topology.features import FEATURES, FILE_KEYSPACES, FRAGMENTS, STORAGE_BACKLOG, mode_features
+from kvbus.core.topology.features import (
+    FEATURES,
+    FILE_KEYSPACES,
+    FRAGMENTS,
+    STOP_NOTICE,
+    STORAGE_BACKLOG,
+    mode_features,
+)
 from kvbus.core.topology.file_keyspaces import layouts_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import CorruptionError
@@ -197,6 +205,9 @@ def _features(registry: ModeRegistry) -> tuple[str, ...]:
     if mode := registry.frame_modes.get(BACKLOG[0]):
         logger.warning("%s, so this node reports no backlog; change its frame_kinds", registry.frame_conflict(mode))
         features.remove(STORAGE_BACKLOG)
+    if mode := registry.frame_modes.get(STOPPING[0]):
+        logger.warning("%s, so stops look like failures; change its frame_kinds", registry.frame_conflict(mode))
+        features.remove(STOP_NOTICE)
     return tuple(features)
 
 

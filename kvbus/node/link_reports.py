@@ -13,6 +13,7 @@ from kvbus.errors import BadRequest
 from kvbus.wire import request_fields
 
 _MAX_VERSION = (1 << 53) - 1
+_LISTS = ("unreachable", "hung", "slow", "probation")
 
 
 class LinkReports:
@@ -21,8 +22,8 @@ class LinkReports:
     def __init__(self, topology: Topology, links: Links) -> None:
         self._topology, self._links = topology, links
         self._waiters: dict[bytes, Call] = {}
-        # The masks of the unreachable, hung and slow members, and the number of former members.
-        self._state, self._changes = (0, 0, 0, 0), 0
+        # The masks of the members in each of the ``_LISTS``, and the number of former members.
+        self._state, self._changes = (0, 0, 0, 0, 0), 0
 
     def wait(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         """Handle an ``await_links`` request."""
@@ -47,8 +48,9 @@ class LinkReports:
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
         removals = len(self._topology.members) - members.bit_count()
-        up, slow = self._links.reachable(), self._links.marked[Impairment.SLOW]
-        state = members & ~up, members & self._links.hung, members & up & slow, removals
+        up, marked = self._links.reachable(), self._links.marked
+        masks = ~up, self._links.hung, up & marked[Impairment.SLOW], marked[Impairment.PROBATION]
+        state = (*(members & mask for mask in masks), removals)
         if state != self._state:
             self._state = state
             self._changes += 1
@@ -60,6 +62,6 @@ class LinkReports:
 
     def _reply(self, call: Call, out: Effects) -> None:
         *masks, removals = self._state
-        lists = dict(zip(("unreachable", "hung", "slow"), map(self._topology.names, masks), strict=True))
+        lists = dict(zip(_LISTS, map(self._topology.names, masks), strict=True))
         call.fields = {"version": self._version(), "removals": removals, **lists}
         out.reply(call)

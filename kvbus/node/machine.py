@@ -30,6 +30,7 @@ from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
 from kvbus.cluster.hang_detector import HangDetector
 from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
+from kvbus.cluster.peer_outages import STOPPING, PeerOutages
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
@@ -132,6 +133,7 @@ class Node:
         self.gossip = protocols.gossip
         self.clock = protocols.clock
         self._hang_detector = None if self.clock is None else HangDetector(self.topology, self.links, self.clock)
+        self.outages = PeerOutages(self.topology, self.links, context.peer_supports)
         self.stopping = False
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
@@ -167,6 +169,7 @@ class Node:
             (watch_relay, RELAY_FRAME_KINDS),
             (self.clock, CLOCK_FRAME_KINDS),
             (None if CONGESTION[0] in self._frame_modes else self.links, (CONGESTION,)),
+            (None if STOPPING[0] in self._frame_modes else self.outages, (STOPPING,)),
             (self._storage_backlog if can_report else None, (BACKLOG,)),
         )
         self._node_frame_kinds = frozenset(kind for handler, kinds in handlers if handler is not None for kind in kinds)
@@ -249,7 +252,9 @@ class Node:
             tick = tick.replace(fell_silent=links.poll(now))
         if tick.jobs or tick.gossip:
             self._step_gossip(tick, out)
+        self.outages.step(tick, 0 if self._hang_detector is None else self._hang_detector.failing)
         if self.stopping:
+            self.outages.announce_stop(out)
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
         links_changed = tick.links or links.marked != marked
@@ -338,6 +343,8 @@ class Node:
                     self.links.record_congestion(peer, delay_seconds, tick.now)
             elif frame[:1] == BACKLOG and BACKLOG in self._node_frame_kinds:
                 self._storage_backlog.record_report(peer, frame, tick.now)
+            elif frame == STOPPING and STOPPING in self._node_frame_kinds:
+                self.outages.record_notice(peer)
         if self.clock is not None:
             tick = self._step_clock(self.clock, tick, out)
         if self._watch_relay is not None:

@@ -96,6 +96,15 @@ class NodeCollector(Collector):
             for each in ("up", "silent", "down"):
                 members.add_metric([node.topology.members[index].name, each], float(each == state))
         yield members
+        conditions = GaugeMetricFamily(
+            "kvbus_member_condition",
+            "1 if this node finds that a member has the condition (slow, probation, flapping or restarting).",
+            labels=["member", "condition"],
+        )
+        for condition, peers in node.outages.conditions(self._clock()).items():
+            for index in sorted(living - {node.links.me}):
+                conditions.add_metric([node.topology.members[index].name, condition], float(peers >> index & 1))
+        yield conditions
         gossip_status = GaugeMetricFamily(
             "kvbus_gossip_status",
             "Gossip status of each member: 1 for the current status label (up, suspect or down).",
@@ -370,6 +379,7 @@ _STORAGE_GAUGES = {
     "read_only": "1 while writes are rejected due to a full disk, a lack of file descriptors or a flush backlog.",
     "disk_reserve_bytes": "Free disk space below which the node refuses new data.",
     "frozen_memtables": "Memtables waiting to be flushed.",
+    "flush_wait_seconds": "Time for which memtables have been waiting without any flush being completed.",
     "level0_depth": "Overlapping sorted runs in level 0. A read may have to search each of them.",
     "damaged_tables": "Corrupt tables, and tables that compaction skips because of them.",
     "cache_bytes": "Bytes of cached blocks.",

@@ -14,7 +14,16 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
-from kvbus.cli.status.findings import STYLES, disk_warnings, findings, member_state, names, replica_set, wrong_clocks
+from kvbus.cli.status.findings import (
+    STYLES,
+    disk_warnings,
+    findings,
+    member_state,
+    names,
+    replica_set,
+    restart_warnings,
+    wrong_clocks,
+)
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
@@ -116,7 +125,7 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
     if message := progress.text([node.name for node in survey.members if node.is_leaving], stats):
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for warning in (*disk_warnings(survey), *clock_warnings(survey)):
+    for warning in (*disk_warnings(survey), *restart_warnings(survey), *clock_warnings(survey)):
         yield warning, "yellow"
     if any(node.is_witness for node in survey.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
@@ -202,6 +211,7 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "rack": node.rack,
         "weight": node.weight,
         "status": node.status,
+        "state": member_state(node, report).name,
         "hung": member_state(node, report).name == "hung",
         "leaving": node.is_leaving,
         "witness": node.is_witness,

@@ -11,6 +11,7 @@ from kvbus.cli.status.survey import NodeReport, Survey, lost_links, skewed_clock
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, keyspace_capabilities
+from kvbus.core.flow_control.storage_budget import STUCK_FLUSH_SECONDS
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
 from kvbus.core.types import NodeIndex
 from kvbus.store.disk_reserve import disk_usage, room_mib_of
@@ -24,6 +25,7 @@ _STALLED_SECONDS = 5
 """The same threshold as in the alert KvbusMemberHung."""
 STYLES = {"good": "green", "warn": "yellow", "bad": "bold red"}
 _HUNG_ADVICE = "check its disk, and then restart or replace it"
+_FLAPPING_ADVICE = "it has failed repeatedly, so check its network, and its log for restarts"
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 _STAT_MESSAGES = {
     "engine_read_only": IS_READ_ONLY,
@@ -81,6 +83,15 @@ def disk_warnings(survey: Survey) -> list[str]:
     ]
 
 
+def restart_warnings(survey: Survey) -> list[str]:
+    """Return a warning for each node that is stopped again and again. An operator may intend that."""
+    return [
+        f"{node.name} has been stopped and started repeatedly; if that is not intended, check its supervisor"
+        for node in survey.members
+        if "restarting" in node.conditions
+    ]
+
+
 def names(all_names: Sequence[str]) -> str:
     """Format names as ``n1, n2 and n3``. A long list is abbreviated."""
     shown = list(all_names[:_MAX_NAMES])
@@ -91,19 +102,31 @@ def names(all_names: Sequence[str]) -> str:
 
 def member_state(node: NodeView, report: NodeReport) -> MemberState:
     """Return the most serious state of a member. ``node`` is the view that most members have of it."""
+    is_flapping = "flapping" in node.conditions
     if (seconds := report.stats.get("fsync_wait_seconds", 0)) >= _STALLED_SECONDS:
         return MemberState("hung", "bad", f"is hung: an fsync has not returned for {seconds:,} s; {_HUNG_ADVICE}")
     if node.is_hung and not report.stats:
         return MemberState("hung", "bad", f"is hung: it is connected but does not respond; {_HUNG_ADVICE}")
+    if is_flapping and node.status != "down":
+        return MemberState("flapping", "bad", f"is flapping: {_FLAPPING_ADVICE}")
     if node.status != "up":
         how = "answers here, but" if report.stats else "does not answer, and"
         problem = f"is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
+        problem += f"; {_FLAPPING_ADVICE}" if is_flapping else ""
         return MemberState(node.status, "warn" if node.status == "suspect" else "bad", problem)
     if not report.stats:
         return MemberState("no answer", "bad", "does not answer")
-    return (
-        MemberState("rebuilding", "warn", is_up=True) if report.is_rebuilding else MemberState("up", "good", is_up=True)
-    )
+    if report.flush_wait_seconds >= STUCK_FLUSH_SECONDS and not report.is_read_only:
+        problem = f"has been unable to flush for {report.flush_wait_seconds:,} s; check its log and its disk"
+        return MemberState("cannot flush", "warn", problem, is_up=True)
+    if "slow" in node.conditions:
+        problem = "is slow: it keeps responding late, so it is avoided; check its network and its CPU"
+        return MemberState("slow", "warn", problem, is_up=True)
+    if report.is_rebuilding:
+        return MemberState("rebuilding", "warn", is_up=True)
+    if "restarting" in node.conditions:
+        return MemberState("restarting", "warn", is_up=True)
+    return MemberState("up", "good", is_up=True)
 
 
 def _absences(survey: Survey) -> Iterator[Finding]:

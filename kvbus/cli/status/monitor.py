@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Self, cast
 
 from kvbus.cli.connection import ClusterConnection, NodeView, Target, node_views
 from kvbus.cli.status.rates import StatsWindow
-from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, failed_report, majority_view
+from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, combine_reports, failed_report
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError, Unsupported
 
@@ -54,9 +54,7 @@ class Monitor:
 
     def survey(self) -> Survey:
         """Return the latest replies of all members."""
-        newest, views = self._newest, [report.members for report in self._reports.values() if report.members]
-        members = majority_view(newest.members, views)
-        return Survey(str(newest.hello["node"]), newest.hello, newest.topology, members, dict(self._reports))
+        return combine_reports(str(self._newest.hello["node"]), self._newest, dict(self._reports))
 
     @property
     def targets(self) -> dict[str, Target]:

@@ -9,8 +9,9 @@ from statistics import median_low
 from time import time
 from typing import NamedTuple, cast
 
-from kvbus.cli.connection import ClusterConnection, NodeView, Target, connected_to, listens
+from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens
 from kvbus.cluster.clock import TOLERANCE_MS
+from kvbus.core.probation import culprits
 from kvbus.errors import ClientError, Unsupported
 
 _MAX_THREADS = 16
@@ -41,6 +42,11 @@ class NodeReport:
     @property
     def is_rebuilding(self) -> bool:
         return bool(self.stats.get("ap_filling"))
+
+    @property
+    def flush_wait_seconds(self) -> int:
+        """How long the node has had a memtable to flush without completing a flush."""
+        return self.stats.get("engine_flush_wait_seconds", 0)
 
     @property
     def is_read_only(self) -> bool:
@@ -88,7 +94,20 @@ def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
             replies = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(connection.target, unknown))
             reports |= zip((node.name for node in unknown), replies, strict=True)
             newest = max([newest, *reports.values()], key=_authority)
-    members = majority_view(newest.members, [report.members for report in reports.values() if report.members])
+    return combine_reports(contacted, newest, reports)
+
+
+def combine_reports(contacted: str, newest: NodeReport, reports: Mapping[str, NodeReport]) -> Survey:
+    """Return the survey in which each member has its majority status, and the conditions for which it is to blame."""
+    views = {name: report.members for name, report in reports.items()}
+    blamed = {
+        each: culprits({name: [node.name for node in view if each in node.conditions] for name, view in views.items()})
+        for each in CONDITIONS
+    }
+    members = [
+        replace(node, conditions=tuple(each for each in CONDITIONS if node.name in blamed[each]))
+        for node in majority_view(newest.members, views.values())
+    ]
     return Survey(contacted, newest.hello, newest.topology, members, reports)
 
 

@@ -217,7 +217,9 @@ def choose_sources(
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
     groups = cast("Mapping[str, int]", topology.get("raft_groups") or {})
     group_size = len(owners) // groups.get(keyspace, len(owners))
-    leaders = cast("Sequence[int | None]", topology.get("leaders") or ()) if keyspace in groups else ()
+    # ``raft_groups`` is absent if each partition has a group of its own.
+    uses_raft = keyspace in groups or keyspace in cast("Sequence[str]", topology.get("raft_keyspaces") or ())
+    leaders = cast("Sequence[int | None]", topology.get("leaders") or ()) if uses_raft else ()
     uncovered = set(missing)
     partitions_of: dict[int, set[int]] = {}
     moving = cast("Sequence[tuple[int, int | None, int]]", topology.get("moving", ()))

@@ -55,6 +55,10 @@ class LeaderHints:
         """Return whether ``group`` has a hint, even one that cannot be used."""
         return group in self._leaders
 
+    def names(self, group: int, address: str) -> bool:
+        """Return whether the hint of ``group`` names ``address``. A late write says nothing about a mere forwarder."""
+        return self._leaders.get(group) == address
+
     def should_refresh(self, group: int, now: float) -> bool:
         """Return whether the write that is being sent to ``group`` should ask for the leader."""
         if group in self._leaders and now < self._refresh_at.get(group, 0.0):

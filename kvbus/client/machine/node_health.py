@@ -5,6 +5,8 @@
 - A node is *isolated* if it is unreachable for another node that has lost fewer links than it has. A slow link
   counts as lost if both its ends are in the client's local data centres. A force-removed node is no longer listed
   as unreachable, but it stays isolated because it knows of fewer removals.
+- A local node is *blamed* if the local nodes' reports of probation point to it. The client then avoids the node even
+  if its own connection has not failed.
 """
 
 from __future__ import annotations
@@ -12,21 +14,23 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from math import inf
 
-from kvbus.client.machine.node_selection import LinkReport, NodeLinks, NodeRecord, Reason
+from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
 from kvbus.core.operations import AWAIT_LINKS
+from kvbus.core.probation import culprits
 from kvbus.wire.cbor import dumps
 
 PROBE_ID, AWAIT_LINKS_ID = b"probe", b"links"
 SUSPECT_SECONDS = 1.0
 """A node is suspected if it has a request in flight and has sent nothing for this long."""
 _PROBE_BODY = dumps({"id": PROBE_ID, "op": "ping"})
+_CONFIRMATION_SECONDS = 0.25
 _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
 
 
 class NodeHealth:
-    """Maintains the reasons ``SUSPECTED``, ``HUNG`` and ``ISOLATED`` in the nodes' records.
+    """Maintains the reasons ``BLAMED``, ``SUSPECTED``, ``ISOLATED`` and ``HUNG`` in the nodes' records.
 
     Args:
         names: A function that returns the name of the verified node at each address.
@@ -37,6 +41,7 @@ class NodeHealth:
         missing_writes: The names of the nodes that a working node cannot reach, and that thus miss its writes.
         due_at: :meth:`due_requests` returns nothing before this time.
         is_due: Whether a request should be sent even if the client is idle.
+        confirming: The nodes whose reports may be outdated. See :meth:`confirm_report`.
     """
 
     def __init__(self, links: NodeLinks, names: Callable[[], Mapping[str, str]], *, is_direct: bool) -> None:
@@ -44,6 +49,8 @@ class NodeHealth:
         self.isolated: list[str] = []
         self.missing_writes: list[str] = []
         self.due_at, self.is_due = inf, False
+        self.confirming: list[str] = []
+        self._confirmed_by = 0.0
 
     def subscribe(self, address: str, report: LinkReport, now: float) -> None:
         """Record a node's report, and ask the node to report the next change of its links."""
@@ -57,8 +64,10 @@ class NodeHealth:
             node.has_timed_out = has_timed_out
             self.update()
 
-    def clear_suspicion(self, node: NodeRecord) -> None:
+    def clear_suspicion(self, address: str, now: float) -> None:
         """Record that a suspected node has replied."""
+        self._links.record_recovery(address, now)
+        node = self._links.nodes[address]
         node.probe_at, node.has_timed_out = inf, False
         self.update()
 
@@ -66,8 +75,10 @@ class NodeHealth:
         """Process a reply to ``await_links``."""
         nodes = self._links.nodes
         match reply:
-            case {"version": int(), "removals": int(), "unreachable": list(), "hung": list(), "slow": list()}:
-                report = LinkReport._make(reply[name] for name in LinkReport._fields)
+            case {"version": int(), "removals": int(), "unreachable": list(), "hung": list(), "slow": list()} if (
+                isinstance(reply.get("probation", []), list)
+            ):
+                report = LinkReport._make(reply.get(name, ()) for name in LinkReport._fields)
                 self.subscribe(address, report, now)
                 for other, name in self._names().items():
                     if other in nodes and self._accuses(report, other, name):
@@ -80,6 +91,21 @@ class NodeHealth:
                 nodes[address].report, nodes[address].await_at = None, now + _REPEAT_SECONDS
                 self.due_at = min(self.due_at, now + _REPEAT_SECONDS)
         self.update()
+
+    def confirm_report(self, address: str, now: float) -> None:
+        """Make new operations wait briefly for a node's current report, because the client has been idle.
+
+        A node sends one report for each ``await_links``, so an idle client reads only the first change that it has
+        missed. The node replies in order, so a newer report precedes the reply to a probe.
+        """
+        self._confirmed_by = now + _CONFIRMATION_SECONDS
+        self.confirming.append(address)
+
+    def holds(self, now: float) -> bool:
+        """Return whether new operations must still wait for a report."""
+        is_due = now >= self._confirmed_by
+        self.confirming = [each for each in self.confirming if not is_due and self._links.is_usable(each, now)]
+        return bool(self.confirming)
 
     def is_reported_as_hung(self, address: str) -> bool:
         """Return whether another node reports that ``address`` hangs."""
@@ -103,6 +129,8 @@ class NodeHealth:
             if node.await_at <= now:
                 node.await_at, version = inf, node.report.version if node.report else 0
                 requests.append((address, dumps({"id": AWAIT_LINKS_ID, "op": AWAIT_LINKS, "version": version})))
+                if address in self.confirming:
+                    requests.append((address, _PROBE_BODY))
             self.due_at = min(self.due_at, node.probe_at, node.await_at)
         return requests
 
@@ -132,5 +160,13 @@ class NodeHealth:
         working = [own for address, own in lost.items() if address not in self.isolated and 2 * len(own) <= len(names)]
         unreached = {name for own in working for name in own}
         self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
-        for addresses, reason in ((suspects, Reason.SUSPECTED), (self.isolated, Reason.ISOLATED), (hung, Reason.HUNG)):
-            links.avoid_exactly(addresses, reason)
+        complaints = {
+            names[each]: [name for name in reports[each].probation if name in local]
+            for each in reports
+            if names.get(each) in local
+        }
+        blamed = () if self._is_direct else culprits(complaints)
+        links.avoid_exactly([address for address, name in names.items() if name in blamed], Reason.BLAMED)
+        links.avoid_exactly(suspects, Reason.SUSPECTED)
+        links.avoid_exactly(self.isolated, Reason.ISOLATED)
+        links.avoid_exactly(hung, Reason.HUNG)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum, auto
+from enum import Enum, IntFlag, auto
 from math import inf
 from typing import NamedTuple
+
+from kvbus.core.probation import Probation
 
 
 class LinkState(Enum):
@@ -18,10 +20,15 @@ class LinkState(Enum):
     DOWN = auto()
 
 
-class Reason(IntEnum):
-    """The reasons to prefer other nodes, from the mildest to the worst."""
+class Reason(IntFlag):
+    """The reasons to prefer other nodes, from the mildest to the worst. Each outweighs all milder ones together.
+
+    ``PROBATION`` follows a failure that this client has seen, and ``BLAMED`` a probation that the nodes report.
+    """
 
     NONE = 0
+    BLAMED = auto()
+    PROBATION = auto()
     BACKOFF = auto()
     READ_ONLY = auto()
     SUSPECTED = auto()
@@ -38,11 +45,12 @@ class LinkReport(NamedTuple):
     unreachable: Sequence[str] = ()
     hung: Sequence[str] = ()
     slow: Sequence[str] = ()
+    probation: Sequence[str] = ()
 
 
 @dataclass(slots=True)
 class NodeRecord:
-    """The client's knowledge of one node. Each change of ``state`` starts a new record.
+    """The client's knowledge of one node. Each change of ``state`` starts a new record, except for ``probation``.
 
     Attributes:
         failure: The reason why the node has no usable connection, if it is known.
@@ -64,6 +72,7 @@ class NodeRecord:
     has_timed_out: bool = False
     await_at: float = inf
     report: LinkReport | None = None
+    probation: Probation = field(default_factory=Probation)
 
 
 class NodeLinks:
@@ -85,7 +94,7 @@ class NodeLinks:
         self.local: frozenset[str] = frozenset()
         self.choices: dict[int, str] = {}
         self.review_at = -inf
-        # The worst reason against each node that is up, the nodes with the mildest one, and those that are usable.
+        # The reasons against each node that is up, the nodes with the mildest ones, and those that are usable.
         self._ranks: dict[str, Reason] = {}
         self._best: dict[str, None] = {}
         self._usable: dict[str, None] = {}
@@ -113,7 +122,7 @@ class NodeLinks:
         """Record a connection's state, and why it is unusable. An address that is no longer in use is ignored."""
         if (previous := self.nodes.get(address)) is not None:
             failure = previous.failure if state is LinkState.CONNECTING else failure
-            self.nodes[address] = NodeRecord(state, failure, is_unauthorized)
+            self.nodes[address] = NodeRecord(state, failure, is_unauthorized, probation=previous.probation)
             self.any_up, self.review_at = any(map(self.is_up, self.nodes)), -inf
 
     def set_members(self, members: Iterable[str]) -> list[str]:
@@ -136,6 +145,17 @@ class NodeLinks:
             self.nodes[address].avoided[reason] = until
             self.review_at = -inf
 
+    def record_failure(self, address: str, now: float) -> None:
+        """Record that a node has stopped working. It is put on probation unless it has announced its stop."""
+        if self.is_up(address) and Reason.STOPPING not in self.nodes[address].avoided:
+            self.nodes[address].probation.record_failure(now)
+
+    def record_recovery(self, address: str, now: float) -> None:
+        """Record that a node responds. If it has failed before, its probation begins."""
+        probation = self.nodes[address].probation
+        probation.record_recovery(now)
+        self.avoid(address, probation.until, Reason.PROBATION)
+
     def avoid_local(self, address: str, until: float) -> None:
         """Avoid ``address`` until at least the given time. If it is local, avoid all local nodes."""
         for each, node in self.nodes.items():
@@ -154,20 +174,20 @@ class NodeLinks:
         self._ranks, self.review_at = {}, inf
         for address in filter(self.is_up, self.nodes):
             reasons = {reason: until for reason, until in self.nodes[address].avoided.items() if until > now}
-            self._ranks[address] = max(reasons, default=Reason.NONE)
+            self._ranks[address] = Reason(sum(reasons))
             self.review_at = min((self.review_at, *reasons.values()))
         best = min(self._ranks.values(), default=Reason.NONE)
-        self._best = {address: None for address, rank in self._ranks.items() if rank is best}
+        self._best = {address: None for address, rank in self._ranks.items() if rank == best}
         self._usable = self._best if best < Reason.BACKOFF else {}
 
     def rank(self, address: str | None, now: float) -> Reason:
-        """Return the worst reason against a node that is up."""
+        """Return the reasons against a node that is up. A lower value is better."""
         if now >= self.review_at:
             self.review(now)
         return self._ranks.get(address or "", Reason.NONE)
 
     def is_usable(self, address: str, now: float) -> bool:
-        """Return whether ``address`` is up and is not being avoided."""
+        """Return whether ``address`` is up, has the best rank and is at most on probation."""
         if now >= self.review_at:
             self.review(now)
         return address in self._usable
@@ -190,6 +210,6 @@ class NodeLinks:
             node = self.nodes[address]
             if node.state is LinkState.UP:
                 reachable.append(address)
-            elif not (node.state is LinkState.DOWN or node.failure or node.is_unresponsive):
+            elif not (node.state is LinkState.DOWN or node.failure or node.is_unresponsive or node.probation.failures):
                 break
         return min(reachable, key=lambda address: self.rank(address, now), default=None)

@@ -82,6 +82,8 @@ It may wait in socket buffers before the node starts its clock, so the node's de
 """
 SWEEP_SECONDS = 0.025
 """How often the I/O layer should call ``sweep`` while operations are pending."""
+_IDLE_SECONDS = 0.2
+"""A client without a sweep for this long may not have read its sockets meanwhile."""
 REQUEST_BYTES = 16 << 20
 MAX_PENDING_OPERATIONS = 262_144
 MAX_FRAMES_IN_FLIGHT = 8192
@@ -197,6 +199,7 @@ class ClientMachine:
         # A lower bound on the number of operations that may still be admitted. It avoids counting them in each flush.
         self._room = 0
         self._next_id = 0
+        self._swept_at = 0.0
         # The keyspaces that were typed according to the reply to their latest successful increment.
         self._typed: set[str] = set()
         self._node_offset = node_offset
@@ -231,7 +234,9 @@ class ClientMachine:
     @property
     def sendable(self) -> bool:
         """Whether a flush would send something."""
-        has_work = bool(self._waiting) or (bool(self._submitted) and not self.watches.is_holding)
+        has_work = bool(self._waiting) or (
+            bool(self._submitted) and not (self.watches.is_holding or self._health.confirming)
+        )
         if has_work and self.links.any_up and self._has_room():
             return True
         return self._handshakes.is_due or self.watches.is_due or self._health.is_due
@@ -247,9 +252,9 @@ class ClientMachine:
 
     def faulty_members(self, now: float) -> list[str]:
         """Return the names of the connected nodes that are faulty and worse than another node, with the worst last."""
-        ranks = {name: self.links.rank(address, now) for name, address in self.connected_members().items()}
-        tolerated = max(Reason.READ_ONLY, min(ranks.values(), default=Reason.NONE))
-        return sorted((name for name, rank in ranks.items() if rank > tolerated), key=ranks.__getitem__)
+        lasting = ~(Reason.BACKOFF | Reason.READ_ONLY)
+        ranks = {name: self.links.rank(address, now) & lasting for name, address in self.connected_members().items()}
+        return sorted((name for name, rank in ranks.items() if rank > min(ranks.values())), key=ranks.__getitem__)
 
     def members_missing_writes(self) -> list[str]:
         """Return the names of the connected nodes that some other node cannot reach."""
@@ -403,7 +408,7 @@ class ClientMachine:
         if node := self.links.nodes.get(address):
             node.heard_at = now
             if node.probe_at < inf:
-                self._health.clear_suspicion(node)
+                self._health.clear_suspicion(address, now)
         if self._in_flight and (plain := plain_reply(body)) is not None:
             number, values, token = plain
             if (sent := self._in_flight.get(number)) is not None and sent.address == address:
@@ -436,7 +441,9 @@ class ClientMachine:
                     self.links.avoid(address, inf, Reason.STOPPING)
             elif request_id == AWAIT_LINKS_ID and self.links.is_up(address):
                 self._on_link_report(address, reply, now)
-            elif request_id != PROBE_ID and not self._direct_gets.on_reply(address, reply, now):
+            elif request_id == PROBE_ID:
+                self._health.confirming = [each for each in self._health.confirming if each != address]
+            elif not self._direct_gets.on_reply(address, reply, now):
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
             return
@@ -493,6 +500,8 @@ class ClientMachine:
 
     def link_changed(self, address: str, state: LinkState, now: float) -> None:
         """Record a connection's new state. If it was lost, retry its reads and fail its writes."""
+        if state is not LinkState.CONNECTED:
+            self.links.record_failure(address, now)
         self.links.set(address, state)
         if state is not LinkState.CONNECTED:
             self._lost(address, now)
@@ -515,6 +524,7 @@ class ClientMachine:
 
     def sweep(self, now: float) -> None:
         """Fail the operations whose deadline has passed."""
+        self._swept_at = now
         if self.watches.running:
             self.watches.check_due(now)
         if (attempt := self._direct_gets.attempt) is not None and now >= attempt.late_at:
@@ -523,6 +533,8 @@ class ClientMachine:
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
             if self._has_choice:
+                if self.links.nodes[request.address].heard_at < request.sent_at:
+                    self.links.record_failure(request.address, now)
                 self._health.suspect(request.address, now + AVOID_SECONDS, has_timed_out=True)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
@@ -574,7 +586,7 @@ class ClientMachine:
 
     def _admit(self, now: float) -> None:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
-        if self._submitted and not self.watches.holds(now):
+        if self._submitted and not (self.watches.holds(now) or (self._health.confirming and self._health.holds(now))):
             operations, self._submitted = self._submitted, []
             if self._throttle.keyspaces:
                 operations = self._throttle.admit(operations, now)
@@ -655,7 +667,7 @@ class ClientMachine:
         for request in self._in_flight.values():
             if request.sent_at > now - SILENCE_SECONDS:
                 break
-            if request.raft_group is not None:
+            if request.raft_group is not None and self._leader_hints.names(request.raft_group, request.address):
                 late_leaders[request.address] = None
             # A watch's long poll is silent by design, so it counts only if the node is suspected already.
             if max(request.sent_at, (node := self.links.nodes[request.address]).heard_at) <= quiet_since and (
@@ -673,6 +685,8 @@ class ClientMachine:
     def _on_link_report(self, address: str, reply: Fields, now: float) -> None:
         before = self._health.isolated
         self._health.on_report(address, reply, now)
+        if now > self._swept_at + _IDLE_SECONDS:
+            self._health.confirm_report(address, now)
         for isolated in self._health.isolated:
             if isolated not in before:
                 self._withdraw_reads(isolated, "is isolated from other members", now)
@@ -722,6 +736,7 @@ class ClientMachine:
             self._refresh_topology()
         else:
             self.links.set(address, LinkState.UP)
+            self.links.record_recovery(address, now)
             if reply.get("stopping") is True:
                 self.links.avoid(address, inf, Reason.STOPPING)
             if reply.get(AWAIT_LINKS) is True and self._has_choice:
@@ -730,6 +745,7 @@ class ClientMachine:
             self.links.local = self._locality.local
             if self._coordinators is not None and self._coordinators.local != self.links.local:
                 self._choose_coordinators(self._coordinators.table)
+            self._health.update()
 
     def _refuse(self, rejections: Mapping[str, str]) -> None:
         for address, reason in rejections.items():

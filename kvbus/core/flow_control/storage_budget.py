@@ -21,6 +21,8 @@ POLL_SECONDS = 0.01
 _MAX_ACK_DELAY_SECONDS = 2.0
 """This is well below the time after which a sender abandons its transfer."""
 _TRANSFERS = "transfers"
+STUCK_FLUSH_SECONDS = 30
+"""An engine that completes no flush for this long cannot flush. The alert KvbusCannotFlush has the same threshold."""
 
 
 class StorageBudget:

@@ -61,6 +61,7 @@ SWITCH_MODE = "switch_mode"
 FILE_KEYSPACES = "file_keyspaces"
 STORAGE_BACKLOG = "storage_backlog"
 RACK_LEADERS = "rack_leaders"
+STOP_NOTICE = "stop_notice"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -91,6 +92,7 @@ FEATURES: dict[str, Feature] = {
     SWITCH_MODE: Feature(),
     FILE_KEYSPACES: Feature(),
     STORAGE_BACKLOG: Feature(),
+    STOP_NOTICE: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

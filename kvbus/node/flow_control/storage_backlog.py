@@ -13,6 +13,7 @@ from struct import Struct
 from struct import error as struct_error
 
 from kvbus.core.capabilities import Capabilities
+from kvbus.core.flow_control.storage_budget import STUCK_FLUSH_SECONDS
 from kvbus.core.operations import WRITES
 from kvbus.core.placement.tags import key_partition
 from kvbus.core.tick import Effects, Tick
@@ -71,8 +72,8 @@ class StorageBacklog:
         if not (rest_seconds or self.is_active):
             return
         now = tick.now
-        if self._engine.read_only:
-            # The engine rejects writes, so slowing them down would gain nothing.
+        if self._engine.read_only or getattr(self._engine, "flush_wait_seconds", 0.0) >= STUCK_FLUSH_SECONDS:
+            # The engine rejects writes, or will when its memory is full, so slowing them down would gain nothing.
             rest_seconds = 0.0
         if rest_seconds != self._reported_seconds or now >= self._report_at:
             self._report(rest_seconds, now, out)

@@ -44,6 +44,8 @@ DISK_FULL = 2
 """A flag of the same frames: the sender has no room for new data. Older releases ignore the flag."""
 REACHES_ALL, REACHES_SOME = 4, 8
 """Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some. Older releases set neither."""
+AVOIDS_SOME, AVOIDS_ONLY_RECEIVER = 16, 32
+"""Flags of the same frame: a connected member is slow or on probation, and the receiver is the only such member."""
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 

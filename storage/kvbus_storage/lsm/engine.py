@@ -390,6 +390,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """The time that the engine needs for each 64 KiB of writes, or 0 if their rate is unlimited."""
         return self._maintenance.write_limit.rest_seconds
 
+    @property
+    def flush_wait_seconds(self) -> float:
+        """How long frozen memtables have been waiting without any flush being completed."""
+        return self._maintenance.flush_wait_seconds
+
     def flush_due(self) -> bool:
         """Commit, freeze the memtable if its log segment is old, and return whether a flush was started."""
         if self._log.sync_queue.syncer is None:
@@ -454,6 +459,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
             + self._block_cache.used_bytes
             + self._tables_memory(),
             "frozen_memtables": len(frozen_memtables) + self._is_freeze_due,
+            "flush_wait_seconds": int(maintenance.flush_wait_seconds),
             "tables": sum(len(run.tables) for run in levels.runs),
             "table_bytes": self._catalog.table_bytes,
             "raft_archive_bytes": self._raft_log.archive_bytes,

@@ -126,6 +126,7 @@ class Maintenance:
         self._clock = clock
         self._submitted_at = 0.0
         self._tombstones_flushed_at = -inf
+        self._flush_awaited_since = inf
         self._compacting_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
         self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
@@ -158,6 +159,11 @@ class Maintenance:
         return self._installer.failures + self._catalog.rewritten_edits
 
     @property
+    def flush_wait_seconds(self) -> float:
+        """How long frozen memtables have been waiting without any flush being completed."""
+        return max(0.0, self._clock() - self._flush_awaited_since)
+
+    @property
     def depth(self) -> int:
         """The maximum number of overlapping runs in level 0."""
         return self._picker.depth(self._catalog.levels)
@@ -183,6 +189,7 @@ class Maintenance:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
         memory_fraction = self._memtables.frozen_bytes / self._log.options.max_frozen_bytes
         waiting = len(self._memtables.frozen)
+        self._flush_awaited_since = min(self._flush_awaited_since, self._clock()) if waiting else inf
         if self._loads:
             waiting += sum(map(_size_bytes, self._loads)) // self._log.options.table_bytes
         self.throttle.update(waiting, self._depth_to_compact, memory_fraction)
@@ -709,6 +716,7 @@ class Maintenance:
         while frozen in self._memtables.frozen:
             self._memtables.remove_flushed(self._memtables.frozen[-1])
             self.flushes += 1
+        self._flush_awaited_since = inf
         self.update_throttle()
         self.range_tombstones = [tombstone for tombstone in self.range_tombstones if tombstone.lsn > frozen.lsn]
         self._flushes_out_of_space = 0

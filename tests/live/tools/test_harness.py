@@ -94,7 +94,7 @@ def test_convergence_timeout_names_the_cause(pytester: pytest.Pytester, mode: st
 
 @pytest.mark.parametrize("mode", ["real", "sim"])
 def test_nodes_can_be_killed_paused_stopped_and_partitioned(pytester: pytest.Pytester, mode: str) -> None:
-    run(pytester, NODES, "--kvbus-mode", mode).assert_outcomes(passed=2)
+    run(pytester, NODES, "--kvbus-mode", mode).assert_outcomes(passed=3)
 
 
 @pytest.mark.parametrize("mode", [pytest.param("real", marks=pytest.mark.long), "sim"])

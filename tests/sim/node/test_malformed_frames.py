@@ -87,8 +87,8 @@ def battered(world: Bench, garbage: list[bytes]) -> dict[int, Reply]:
 @given(st.lists(st.binary(max_size=80), max_size=12))
 @settings(max_examples=60)
 def test_random_bytes_change_nothing(garbage: list[bytes]) -> None:
-    # Any four bytes make a valid CONGESTION or BACKLOG frame.
-    garbage = [frame for frame in garbage if not (len(frame) == 5 and frame[0] in (0x39, 0x3A))]
+    # Any four bytes make a valid CONGESTION or BACKLOG frame, and STOPPING has no contents.
+    garbage = [frame for frame in garbage if not (len(frame) == 5 and frame[0] in (0x39, 0x3A)) and frame != b"\x3b"]
     world = Bench(3)
     battered(world, [frame for frame in garbage if not 0x10 <= (frame or b"\0")[0] < 0x20])
     assert [reply["ok"] for reply in world.replies.values()] == [True] * 6

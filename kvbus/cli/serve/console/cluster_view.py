@@ -7,7 +7,7 @@ from typing import cast
 
 from kvbus.cli.connection import Progress, moving_replicas
 from kvbus.cli.status.command import clock_warnings, status_report
-from kvbus.cli.status.findings import findings, member_state, replica_set
+from kvbus.cli.status.findings import findings, member_state, replica_set, restart_warnings
 from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
@@ -32,8 +32,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "nodes": [
             {
                 **described,
-                "state": (state := member_state(node, survey.reports[node.name])).name,
-                "tone": state.tone,
+                "tone": (state := member_state(node, survey.reports[node.name])).tone,
                 "is_up": state.is_up,
                 "ops_per_second": monitor.windows[node.name].per_second("answered_total"),
                 "p50_ms": monitor.windows[node.name].latency_ms(0.5),
@@ -51,6 +50,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "findings": [
             *(each._asdict() for each in findings(survey)),
             *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
+            *({"about": "restarts", "message": warning} for warning in restart_warnings(survey)),
         ],
         "accepts_faults": bool(monitor.accept_faults),
     }

@@ -70,6 +70,8 @@ class Outbox:
             out.send_peer(peer, _head(frames.HEARTBEATS, 0, epoch, is_full) + pack_heartbeats(heartbeats))
         for (peer, after_lsn), responses in responses_by_peer.items():
             reach = frames.REACHES_SOME if self._topology.member_mask & ~self._links.reachable() else frames.REACHES_ALL
+            if avoided := self._links.unreliable():
+                reach |= frames.AVOIDS_SOME | (frames.AVOIDS_ONLY_RECEIVER if avoided == 1 << peer else 0)
             frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch, is_full, reach) + pack_heartbeat_responses(responses)
             if after_lsn > durable_lsn:
                 self.waiting.append((after_lsn, peer, frame))

@@ -1,0 +1,78 @@
+"""A node's memory of its peers' outages, which decides their probation. Source: PEER_PROTOCOL.md, "Probation"."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+
+from kvbus.core.links import Impairment, Links
+from kvbus.core.probation import Probation
+from kvbus.core.quorum import mask_of
+from kvbus.core.tick import Effects, Tick
+from kvbus.core.topology import Topology
+from kvbus.core.topology.features import STOP_NOTICE
+from kvbus.core.types import NodeIndex, NodeMask
+
+STOPPING = b"\x3b"
+"""The frame with which a node announces its graceful stop."""
+
+
+class PeerOutages:
+    """Maintains the impairments ``PROBATION`` and ``STOPPING``, and announces this node's own stop.
+
+    Args:
+        peer_supports: A function that returns whether a peer has announced a feature.
+    """
+
+    def __init__(self, topology: Topology, links: Links, peer_supports: Callable[[NodeIndex, str], bool]) -> None:
+        self._topology, self._links, self._peer_supports = topology, links, peer_supports
+        self._failures: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
+        # Announced stops are counted in the same way, but only for operators.
+        self._stops: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
+        self._was_working: NodeMask = 0
+        self._notified: NodeMask = 1 << links.me
+
+    def record_notice(self, peer: NodeIndex) -> None:
+        """Record that ``peer`` has announced its stop."""
+        self._links.mark(Impairment.STOPPING, self._links.marked[Impairment.STOPPING] | 1 << peer)
+
+    def step(self, tick: Tick, failing: NodeMask) -> None:
+        """Record the outages that have begun or ended. A ``failing`` peer has one even if its link is up."""
+        links, now = self._links, tick.now
+        working, stopping = links.reachable() & ~failing, links.marked[Impairment.STOPPING]
+        lost = self._was_working & ~working
+        for peer, is_up in tick.links:
+            # A link can go down and come up within one tick.
+            self._notified &= ~(1 << peer)
+            lost |= self._was_working & (not is_up) << peer
+        if lost or working != self._was_working:
+            for peer in self._topology.state.current_members():
+                if lost >> peer & 1:
+                    (self._stops if stopping >> peer & 1 else self._failures)[peer].record_failure(now)
+            for peer, outages in (*self._failures.items(), *self._stops.items()):
+                if working >> peer & 1:
+                    outages.record_recovery(now)
+            links.mark(Impairment.STOPPING, stopping & working & ~lost)
+            self._was_working = working
+        if self._failures:
+            peers = mask_of([peer for peer, each in self._failures.items() if now < each.until])
+            links.mark(Impairment.PROBATION, peers & self._topology.member_mask)
+
+    def announce_stop(self, out: Effects) -> None:
+        """Notify the connected peers that have not been notified on their current link."""
+        peers = self._links.reachable() & ~self._notified
+        self._notified |= peers
+        for peer in self._topology.state.current_members() if peers else ():
+            if peers >> peer & 1 and self._peer_supports(peer, STOP_NOTICE):
+                out.send_peer(peer, STOPPING)
+
+    def conditions(self, now: float) -> dict[str, NodeMask]:
+        """Return the members that have each condition, by the name under which operators see it."""
+        marked = self._links.marked
+        masks = {
+            "slow": marked[Impairment.SLOW] & self._links.reachable(),
+            "probation": marked[Impairment.PROBATION],
+            "flapping": mask_of([peer for peer, each in self._failures.items() if each.is_repeated(now)]),
+            "restarting": mask_of([peer for peer, each in self._stops.items() if each.is_repeated(now)]),
+        }
+        return {name: mask & self._topology.member_mask for name, mask in masks.items()}

@@ -1,0 +1,61 @@
+"""Probation: nodes and clients avoid a member for a while after it has failed without notice.
+
+A probe shows only that a member works now. Without a memory of its failures, every caller would return to a member
+with a flapping link as soon as it reconnects. Source: PEER_PROTOCOL.md, "Probation".
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from math import inf
+
+FIRST_SECONDS = 15.0
+"""The length of the first probation. Each further failure doubles it."""
+_MAX_FAILURES = 5
+"""This limits a probation to four minutes."""
+_FORGET_SECONDS = 300.0
+"""One failure is forgotten for each such period that a member works after its probation."""
+_REPEATED_FAILURES = 3
+
+
+@dataclass(slots=True)
+class Probation:
+    """One member's recent failures.
+
+    Attributes:
+        failures: The number of outages that have not been forgotten.
+        until: The end of the probation. It is inf during an outage, because only the time of working counts.
+    """
+
+    failures: int = 0
+    until: float = -inf
+
+    def record_failure(self, now: float) -> None:
+        """Record that an outage has begun or continues."""
+        if self.until < inf:
+            forgotten = int(max(0.0, now - self.until) / _FORGET_SECONDS) if self.failures else 0
+            self.failures, self.until = min(max(self.failures - forgotten, 0) + 1, _MAX_FAILURES), inf
+
+    def record_recovery(self, now: float) -> None:
+        """Record that the member works."""
+        if self.until == inf:
+            self.until = now + FIRST_SECONDS * 2 ** (self.failures - 1)
+
+    def is_repeated(self, now: float) -> bool:
+        """Return whether the member is on probation after so many outages that an operator should know."""
+        return now < self.until and self.failures >= _REPEATED_FAILURES
+
+
+def culprits(complaints: Mapping[str, Collection[str]]) -> list[str]:
+    """Return the members that are to blame for bad links, given the peers of which each member complains.
+
+    A member with a bad network complains of all its peers. Each link is therefore blamed on the end that has more bad
+    links, or else on the end that has drawn more complaints. If both ends are equal, neither is blamed.
+    """
+    links = dict.fromkeys((min(one, other), max(one, other)) for one, others in complaints.items() for other in others)
+    link_counts = Counter(end for link in links for end in link)
+    complaint_counts = Counter(other for others in complaints.values() for other in others)
+    guilt = {name: (count, complaint_counts[name]) for name, count in link_counts.items()}
+    return sorted({max(link, key=guilt.__getitem__) for link in links if guilt[link[0]] != guilt[link[1]]})

@@ -1,0 +1,170 @@
+"""Each place that chooses a peer avoids each kind of impaired member, and still uses it as the last resort.
+
+A place is a function that builds a cluster, passes the choosing node to ``prepare``, and returns the chosen peers.
+"""
+
+from functools import cache
+
+import pytest
+
+from kvbus.config.data_centres import Sites
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Impairment
+from kvbus_modes.ap import frames as ap
+from kvbus_modes.cp import frames as cp
+from tests.sim.worlds import settled_world
+
+KEY = b"key"
+
+
+def cluster(nodes, mode, run_seconds=0.5, sites=None, **settings):
+    keyspaces = {"default": Keyspace(name="default", mode=mode, **settings)}
+    return settled_world(
+        nodes, seed=1, partitions=1, raft_groups=1, keyspaces=keyspaces, sites=sites, run_seconds=run_seconds
+    )
+
+
+def record_receivers(world, name, kind):
+    """Return a list that collects the peers to which a node sends a frame of ``kind``, as one list for each step."""
+    node, receivers = world.processes[name].node, []
+    step = node.step
+
+    def recording_step(tick, out):
+        step(tick, out)
+        if peers := [peer for peer, frames in out.peer_frames.items() if any(each[0] == kind for each in frames)]:
+            receivers.append(peers)
+
+    node.step = recording_step
+    return receivers
+
+
+def receivers_of(world, name, prepare, kind, call):
+    prepare(world.processes[name].node)
+    receivers, client = record_receivers(world, name, kind), world.client(name)
+    for _ in range(4):
+        call(client)
+    return receivers
+
+
+def flat(receivers):
+    return [peer for peers in receivers for peer in peers]
+
+
+def outsider(world):
+    return next(name for name in world.names if name not in world.owners("default", KEY))
+
+
+def leader(world):
+    return next(each.index for each in world.processes.values() if each.is_up and leads(each))
+
+
+def leads(process):
+    return process.node.modes["cp"].status()["leaders"]
+
+
+def ap_read(prepare):
+    return flat(receivers_of(cluster(3, "ap"), "n1", prepare, ap.READ, lambda client: client.get(KEY)))
+
+
+def ap_scan(prepare):
+    return flat(receivers_of(cluster(3, "ap"), "n1", prepare, ap.SCAN, lambda client: list(client.scan())))
+
+
+def ap_forward(prepare):
+    world = cluster(4, "ap")
+    return flat(receivers_of(world, outsider(world), prepare, ap.FORWARD, lambda client: client.put(KEY, b"v")))
+
+
+def ap_fallback(prepare):
+    world = cluster(5, "ap")
+    coordinator, *others = world.owners("default", KEY)
+    for name in others:
+        world.kill(name)
+    world.timeline.run(0.1)
+    return flat(receivers_of(world, coordinator, prepare, ap.WRITE, lambda client: client.put(KEY, b"v")))
+
+
+def ap_relay(prepare):
+    world = cluster(4, "ap", sites=Sites.read("east=2,west=2"), n=4)
+    world.client("n1").put(KEY, b"v")
+    world.timeline.run(0.5)
+    receivers = flat(receivers_of(world, "n1", prepare, ap.WRITE, lambda client: client.put(KEY, b"v")))
+    return [peer for peer in receivers if world.name_of(peer) != "n2"]
+
+
+def cp_forward(prepare):
+    world = cluster(4, "cp")
+    return flat(receivers_of(world, outsider(world), prepare, cp.FORWARD, lambda client: client.put(KEY, b"v")))
+
+
+def cp_read_index(prepare):
+    world = cluster(3, "cp")
+    receivers = receivers_of(world, world.name_of(leader(world)), prepare, cp.READ_INDEX, lambda each: each.get(KEY))
+    # The leader also asks both followers at once, which is no choice.
+    return flat([peers for peers in receivers if len(peers) == 1])
+
+
+def cp_replica_source(prepare):
+    world = cluster(4, "cp")
+    prepare(world.processes[outsider(world)].node)
+    receivers = record_receivers(world, outsider(world), cp.REPLICA_TRANSFER)
+    world.change_members("admin.replicas", {"replicas": 4})
+    world.timeline.run(10, until=lambda: bool(receivers))
+    return flat(receivers)
+
+
+def leadership_at_stop(prepare):
+    world = cluster(3, "cp")
+    name = world.name_of(leader(world))
+    prepare(world.processes[name].node)
+    world.stop(name)
+    world.timeline.run(0.2)
+    return [each.index for each in world.processes.values() if each.is_up and leads(each)]
+
+
+def return_of_leadership(prepare):
+    world = cluster(3, "cp")
+    preferred = world.owners("default", KEY)[0]
+    world.stop(preferred)
+    world.timeline.run(0.5)
+    prepare(world.processes[world.name_of(leader(world))].node)
+    world.start(preferred)
+    world.timeline.run(8)
+    return [leader(world)]
+
+
+REQUESTS = (ap_read, ap_scan, ap_forward, ap_fallback, ap_relay, cp_forward, cp_read_index, cp_replica_source)
+LEADERSHIP = (leadership_at_stop, return_of_leadership)
+
+
+def impairing(impairment, peers):
+    """Return a ``prepare`` that keeps the mask ``peers`` impaired, whatever the node's own detectors find."""
+
+    def prepare(node):
+        mark, others = node.links.mark, peers & ~(1 << node.links.me)
+        node.links.mark = lambda kind, mask: mark(kind, mask | others if kind is impairment else mask)
+        node.links.mark(impairment, 0)
+
+    return prepare
+
+
+@cache
+def usual_choices(place):
+    return place(lambda node: None)
+
+
+@pytest.mark.parametrize("impairment", Impairment, ids=lambda each: each.name.lower())
+@pytest.mark.parametrize("place", REQUESTS + LEADERSHIP)
+def test_impaired_peer_is_not_chosen(place, impairment):
+    usual = usual_choices(place)
+    chosen = place(impairing(impairment, 1 << usual[0]))
+    if impairment is Impairment.FULL and place in REQUESTS:
+        assert chosen == usual
+    else:
+        assert usual[0] not in chosen
+        assert chosen or place is cp_read_index
+
+
+@pytest.mark.parametrize("place", [*(each for each in REQUESTS if each is not cp_read_index), leadership_at_stop])
+def test_usual_order_applies_if_all_peers_are_on_probation(place):
+    assert place(impairing(Impairment.PROBATION, 0b11111)) == usual_choices(place)

@@ -1,0 +1,62 @@
+"""A client avoids a node that has failed without notice, and keeps it as the last resort."""
+
+import pytest
+
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID
+from kvbus.client.machine.node_selection import LinkState, NodeLinks, Reason
+from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.core.probation import FIRST_SECONDS
+from kvbus.wire.cbor import dumps
+from tests.machine_steps import A, B, C, body, direct, greeted, put, sent, up
+
+
+def receiver(machine, key, now=0.0):
+    (send,) = sent(machine, put(key), now=now)
+    return send.address
+
+
+def reconnect(machine, address):
+    machine.link_changed(address, LinkState.DOWN, 0.0)
+    up(machine, address)
+
+
+def test_client_returns_to_a_lost_node_after_a_time_that_doubles():
+    machine = direct(A, B)
+    reconnect(machine, A)
+    reconnect(machine, A)
+    assert [receiver(machine, b"%d" % now, now) for now in (0, 2 * FIRST_SECONDS - 1, 2 * FIRST_SECONDS)] == [B, B, A]
+
+
+def test_usual_order_applies_if_all_nodes_are_on_probation():
+    machine = direct(A, B)
+    reconnect(machine, A)
+    reconnect(machine, B)
+    assert receiver(machine, b"k") == A
+    assert machine.links.is_usable(A, 0.0)
+
+
+@pytest.mark.parametrize("reason", list(Reason))
+def test_each_reason_makes_a_node_the_last_resort(reason):
+    links = NodeLinks([A, B, C])
+    links.set(A, LinkState.UP)
+    links.avoid(A, 1.0, reason)
+    assert links.choose([A, B], 0, 0.0) == links.first(0.0) == A
+    links.set(B, LinkState.UP)
+    assert links.choose([A, B], 0, 0.0) == links.choose([A], 0, 0.0) == links.first(0.0) == B
+    assert not links.is_usable(A, 0.0)
+    assert links.choose([A, B], 0, 1.0) == A
+
+
+def test_idle_client_waits_for_the_current_report_before_it_routes():
+    machine = ClientMachine([A, B], routing="direct")
+    for address in (A, B):
+        machine.link_changed(address, LinkState.CONNECTED, 0.0)
+        greeted(machine, address, node=address, await_links=True)
+    machine.flush(0.0)
+    report = {"id": AWAIT_LINKS_ID, "ok": True, "version": 1, "removals": 0, "unreachable": [], "hung": [], "slow": []}
+    machine.received(B, dumps(report), 60.0)
+    assert [body(send)["op"] for send in sent(machine, put(b"k"), now=60.0)] == ["await_links", "ping"]
+    assert not machine.sendable
+    machine.received(B, dumps(report | {"version": 2, "hung": [A]}), 60.0)
+    machine.received(B, dumps({"id": PROBE_ID, "ok": True}), 60.0)
+    assert [send.address for send in machine.flush(60.0) if body(send)["op"] == "put"] == [B]
