@@ -89,7 +89,7 @@ class ClientShell:
         if connection is None or connection.session_number != session_number:
             return
         if self.loses_reply is None or not self.loses_reply(body):
-            self._network.send(connection, False, partial(self._received, address, body))
+            self._network.send(connection, False, partial(self._received, address, body), len(body))
 
     def reconnect(self, address: str) -> None:
         """Resolve ``address`` again and reconnect, because another node may have taken over the address."""
@@ -146,7 +146,7 @@ class ClientShell:
         for address, request_id, body in self.machine.flush(now):
             connection = self._connections[address]
             arrive = partial(self._port.deliver, connection.acceptor, self.end, connection.session_number, body)
-            if not self._network.send(connection, True, arrive):
+            if not self._network.send(connection, True, arrive, len(body)):
                 self.machine.not_sent(request_id, now)
             elif self.on_request is not None:
                 self.on_request(address, body)

@@ -10,6 +10,7 @@ initiator of a lost connection keeps reconnecting while both endpoints exist.
 
 *Rules* add faults that TCP would hide: lost, duplicated and reordered messages. A *firewall* refuses the
 connections that one node opens to another. A *bandwidth limit* makes the messages of a connection queue at the sender.
+*Lost packets* are retransmitted, which stalls their connection and may outlast its heartbeats.
 
 Endpoints are integers, and a *direction* is an ordered pair of endpoints. A client can be *colocated* with a node,
 which puts it on that node's side of every network partition.
@@ -36,6 +37,8 @@ _SILENCE_JITTER_SECONDS = 0.5
 _CLOSE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
 _RETRANSMIT_SECONDS = (0.2, 0.7)
+_FIRST_RETRANSMISSION_SECONDS = 0.2
+"""The minimum retransmission timeout of TCP on Linux. It doubles with each further loss of the packet."""
 _DUPLICATE_DELAY_SECONDS = (0.01, 2.0)
 """The upper limits on a duplicate's delay. One of the two is chosen at random for each duplicate.
 
@@ -126,6 +129,8 @@ class Network:
         self._firewalled: dict[Direction, None] = {}
         self._bandwidths: dict[Direction, float] = {}
         self._rules: dict[Direction, BadLine] = {}
+        # The probability that a packet is lost, and the size of the largest message that can pass.
+        self._packet_losses: dict[Direction, tuple[float, float]] = {}
         self._latencies: dict[Direction, float] = {}
         self.lost_messages = 0
 
@@ -157,7 +162,9 @@ class Network:
         """
         self._colocated_with[end] = beside
 
-    def send(self, connection: SimConnection, is_forward: bool, arrive: Callable[[], object]) -> bool:
+    def send(
+        self, connection: SimConnection, is_forward: bool, arrive: Callable[[], object], size_bytes: int = 0
+    ) -> bool:
         """Send a message from the initiator to the acceptor if ``is_forward`` is true, and the other way otherwise.
 
         Return False if the connection is down. True does not guarantee delivery.
@@ -168,6 +175,8 @@ class Network:
         delay = self.delay_seconds[0] + self._rng.random() * self.delay_seconds[1]
         if self._latencies:
             delay += self._latencies.get(self._direction(connection, is_forward), 0.0)
+        if self._packet_losses:
+            delay += self._stall_seconds(connection, is_forward, size_bytes)
         if self._rules:
             rule = self._rules.get(self._direction(connection, is_forward))
             if rule is not None:
@@ -180,7 +189,7 @@ class Network:
     def send_sized(self, connection: SimConnection, size_bytes: int, arrive: Callable[[], object]) -> None:
         """Send a message from the initiator to the acceptor, subject to the bandwidth limit of that direction."""
         if not connection.backlog and (connection.initiator, connection.acceptor) not in self._bandwidths:
-            self.send(connection, True, arrive)
+            self.send(connection, True, arrive, size_bytes)
         elif connection.is_up:
             connection.backlog.append((size_bytes, arrive))
             if len(connection.backlog) == 1:
@@ -233,6 +242,16 @@ class Network:
             if self._is_blocked(connection):
                 self._start_heartbeat_timeout(connection)
 
+    def mend(self, directions: Iterable[Direction]) -> None:
+        """Unblock ``directions``, and leave all other faults in place."""
+        for direction in directions:
+            self._blocked.pop(direction, None)
+        self._recover(list(self._connections.values()))
+
+    def lose_packets(self, directions: Iterable[Direction], probability: float, max_bytes: float = inf) -> None:
+        """Lose packets at random, and all packets of the messages above ``max_bytes``, as a wrong MTU does."""
+        self._packet_losses.update(dict.fromkeys(directions, (probability, max_bytes)))
+
     def firewall(self, directions: Iterable[Direction]) -> None:
         """Reset and refuse the connections that are opened along ``directions``. The opposite ones keep working."""
         for direction in directions:
@@ -250,6 +269,7 @@ class Network:
         self._bandwidths.clear()
         self._blocked.clear()
         self._rules.clear()
+        self._packet_losses.clear()
         self._recover(list(self._connections.values()))
 
     def rule(self, directions: Iterable[Direction], rule: BadLine) -> None:
@@ -276,13 +296,25 @@ class Network:
         is_absent = any(end not in self._attached or end in self._paused for end in ends)
         return is_absent or ends in self._firewalled or self._is_blocked(connection)
 
+    def _stall_seconds(self, connection: SimConnection, is_forward: bool, size_bytes: int) -> float:
+        """Return how long retransmissions delay a message. If heartbeats time out meanwhile, end the connection."""
+        probability, max_bytes = self._packet_losses.get(self._direction(connection, is_forward), (0.0, inf))
+        seconds = 0.0
+        while seconds < SILENCE_SECONDS and (size_bytes > max_bytes or self._rng.random() < probability):
+            seconds = 2 * seconds + _FIRST_RETRANSMISSION_SECONDS
+        if seconds >= SILENCE_SECONDS:
+            seconds = SILENCE_SECONDS + self._rng.random() * _SILENCE_JITTER_SECONDS
+            self._lose_soon(connection, seconds)
+        return seconds
+
     def _transmit(self, connection: SimConnection) -> None:
         """Send the first message of the backlog when its last byte has passed the link, and then start the next."""
         backlog = connection.backlog
 
         def finish() -> None:
             if connection.backlog is backlog:
-                self.send(connection, True, backlog.popleft()[1])
+                size_bytes, arrive = backlog.popleft()
+                self.send(connection, True, arrive, size_bytes)
                 self._transmit(connection)
 
         if backlog:

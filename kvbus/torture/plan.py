@@ -30,6 +30,10 @@ PERMANENT_FAULTS = (
     "kill", "lose_power", "pause", "hang", "stall_disk", "slow_disk", "fill_disk", "corrupt_table", "isolated",
     "one_way", "partly_connected", "no_inbound", "no_outbound", "slow_link", "narrow_link",
 )  # fmt: skip
+RECURRING_FAULTS = (
+    "flapping_link", "flapping_peer_link", "flapping_client_link", "packet_loss", "wrong_mtu", "crash_loop",
+    "recurring_hang",
+)  # fmt: skip
 REMEDIES = ("replace", "force_remove")
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
@@ -108,6 +112,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "backup": {},
     "switch": {"step": str, "event": str, "node": str},
     "lose_log_tail": {"node": str, "bytes": int},
+    "set_value_size": {"bytes": int},
     "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
 """The fault kinds and their parameters, apart from the time. Source: PLANS.md."""
@@ -280,7 +285,7 @@ def _validate(plan: Plan) -> None:
             if not set(value.split(",") if name == "node" and fault.kind in REMOVALS else [value]) <= set(names):
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
-        for name, known in {**choices, "how": PERMANENT_FAULTS, "remedy": REMEDIES}.items():
+        for name, known in {**choices, "how": PERMANENT_FAULTS + RECURRING_FAULTS, "remedy": REMEDIES}.items():
             if name in params and params[name] not in known:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
@@ -304,6 +309,8 @@ def _check_swarm(plan: Plan) -> None:
     failures = sum(fault.kind == "fail_permanently" for fault in plan.faults)
     if failures != (plan.theme == LIVENESS):
         raise ConfigError(f'a plan must have one fail_permanently if its theme is "{LIVENESS}", and none otherwise')
+    if not failures and any(fault.kind == "set_value_size" for fault in plan.faults):
+        raise ConfigError(f'set_value_size needs "theme": "{LIVENESS}"')
     if failures and (plan.nodes < _MIN_NODES_WITH_SITES or any(each.kind == "fill_with_data" for each in plan.faults)):
         raise ConfigError(f"a liveness plan needs at least {_MIN_NODES_WITH_SITES} nodes and cannot use fill_with_data")
     if plan.theme not in SWARM_THEMES:

@@ -6,6 +6,7 @@ from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.cluster.growth import keeps_quorums
 from kvbus.cluster.hang_detector import HangDetector
 from kvbus.cluster.readiness import Readiness
+from kvbus.core.probation import Probation
 from kvbus.torture.plan import LIVENESS
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -18,6 +19,11 @@ def trusts_open_connections() -> None:
 def uses_faulty_nodes() -> None:
     """A client keeps choosing a node that is hung or isolated."""
     replace_method(NodeLinks, "avoid_exactly", lambda links, addresses, reason: None)
+
+
+def forgets_failures() -> None:
+    """Nodes and clients return to a member as soon as it reconnects."""
+    replace_method(Probation, "record_failure", lambda probation, now: None)
 
 
 def grows_any_quorum() -> None:
@@ -33,6 +39,14 @@ def starts_as_learner() -> None:
 MUTANTS = [
     Mutant("hung-link-stays-up", "requests go to a hung node", trusts_open_connections, ("clients",), theme=LIVENESS),
     Mutant("faulty-node-chosen", "clients stay on a faulty node", uses_faulty_nodes, ("clients",), theme=LIVENESS),
+    Mutant(
+        "no-probation",
+        "clients return to a member that flaps",
+        forgets_failures,
+        ("clients",),
+        theme=LIVENESS,
+        first_seed=1022,
+    ),
     Mutant(
         "quorum-outgrows",
         "a quorum needs a failed member",

@@ -16,6 +16,7 @@ from kvbus.client.api.procedures import Caller, Pause, Procedure
 from kvbus.client.api.watch import Watch
 from kvbus.client.failures import LockTimeout
 from kvbus.errors import ClientError
+from kvbus.sim.client import ClientShell
 from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
@@ -26,6 +27,8 @@ from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 _DEADLINE_MS = 5000
 DEGRADED = "degraded"
 PREFIX = b"item/"
+CLIENTS_END = -2
+"""The network endpoint whose links the routing clients share."""
 _ROUTING_CLIENTS = 3
 _CONNECT_SECONDS, _DELIVERY_SECONDS = 0.3, 0.5
 _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
@@ -58,19 +61,25 @@ class Clients:
 
     Attributes:
         written_at: The time at which each put reached its quorum, by keyspace and key. Every put uses a new key.
+        value_bytes: The size to which values are padded.
     """
 
     def __init__(self, plan: Plan, world: World, healthy: Callable[[], list[str]]) -> None:
         self._plan, self._world, self._timeline, self._healthy = plan, world, world.timeline, healthy
         self._rng = Random(f"liveness clients {plan.seed}")
-        self._shells = [world.open_shell(routing="topology") for _ in range(_ROUTING_CLIENTS)]
+        self._shells = [self._open_shell() for _ in range(_ROUTING_CLIENTS)]
         self._connections: dict[str, PlainClient] = {}
         self._connected_at: dict[str, float] = {}
         self._attempts: list[Attempt] = []
         self._watched_at: dict[tuple[str, bytes | None], float] = {}
         self.recorder = Recorder({"seed": plan.seed, "mode": plan.mode, "theme": plan.theme})
         self.written_at: dict[str, dict[bytes, float]] = {}
-        self._in_flight = self._key_count = 0
+        self._in_flight = self._key_count = self.value_bytes = 0
+
+    def _open_shell(self) -> ClientShell:
+        shell = self._world.open_shell(routing="topology")
+        self._world.network.colocate(shell.end, CLIENTS_END)
+        return shell
 
     def start(self, keyspace: str, mode: str) -> None:
         """Use a keyspace until the plan's ``seconds`` have passed."""
@@ -121,13 +130,13 @@ class Clients:
         nodes = [name for name in nodes if now >= self._connected_at[name]]
         node = rng.choice(nodes) if nodes and rng.random() < 0.5 else ""
         finish = self._begin(op, keyspace, key, node)
+        value = key.ljust(self.value_bytes) if op == "put" else None
         if not node:
-            value = key if op == "put" else None
             operation = ScriptOperation(op, default_params(keyspace, _DEADLINE_MS), key or None, value)
             operation.resume = lambda outcome: finish(_error_of_outcome(outcome))
             rng.choice(self._shells).submit(operation)
         else:
-            fields: dict[str, Fields] = {"put": {"key": key, "value": key}, "get": {"key": key}, "scan": {}}
+            fields: dict[str, Fields] = {"put": {"key": key, "value": value}, "get": {"key": key}, "scan": {}}
             request = {"op": op, "ks": keyspace, "deadline_ms": _DEADLINE_MS, **fields[op]}
             self._connections[node].ask(request, lambda reply: finish(_error_of(reply)), patience=_DEADLINE_MS / 1000)
 
@@ -152,7 +161,7 @@ class Clients:
     def _watch(self, keyspace: str) -> None:
         """Watch a keyspace with a client that sends nothing else. A watch that cannot start is started again."""
         watch = Watch(default_params(keyspace, _DEADLINE_MS), PREFIX, keyspace, initial=True, beat_s=10.0)
-        shell = self._world.open_shell(routing="topology")
+        shell = self._open_shell()
 
         def receive() -> None:
             while watch.changes:

@@ -7,14 +7,27 @@ from dataclasses import replace
 from random import Random
 
 from kvbus.torture.nemesis import rounded
-from kvbus.torture.plan import BOTH_MODES, LIVENESS, PERMANENT_FAULTS, REMEDIES, SWITCH_STEPS, Fault, Plan
+from kvbus.torture.plan import (
+    BOTH_MODES,
+    LIVENESS,
+    PERMANENT_FAULTS,
+    RECURRING_FAULTS,
+    REMEDIES,
+    SWITCH_STEPS,
+    Fault,
+    Plan,
+)
 from kvbus.torture.swarm.draw import SwarmNemesis
 
 GRACE_SECONDS = 5.0
 """The time after a plan's last fault in which requests may fail."""
-_CHECKED_SHARE = 0.4
-"""The share of a campaign's ``seconds`` for which the requests are checked."""
+_RECURRING_GRACE_SECONDS = 15.0
+"""The same time for a fault that comes and goes, which must strike once before it can be remembered."""
+_CHECKED_SHARE, _RECURRING_CHECKED_SHARE = 0.4, 1.0
+"""The share of a campaign's ``seconds`` for which the requests are checked. It outlasts a first probation if the
+fault recurs."""
 _SETUP_AT, _OPERATION_AT = 2.5, 5.0
+_RESTART_SECONDS = 6.0
 _CLUSTERS = (
     (3, 3, ""), (3, 3, ""), (3, 3, ""), (4, 3, ""), (4, 3, ""), (5, 3, ""), (6, 3, ""), (5, 5, ""),
     (5, 4, "east=2,west=2,north=witness"), (3, 2, "east=1,west=1,north=witness"), (3, 3, "east=1,west=1,south=1"),
@@ -53,14 +66,30 @@ def draw_liveness_plan(seed: int, seconds: float = 20.0) -> Plan:
         # Most clusters have made their first change, which needs all members.
         faults.append(Fault(_SETUP_AT, "weigh", {"node": members[0], "weight": 1.01}))
     failure = {"node": victim, "how": rng.choice(PERMANENT_FAULTS), "remedy": rng.choice(REMEDIES)}
+    # A generator of their own leaves the rest of a seed's plan independent of the following choices.
+    variant, others = Random(f"liveness variant {seed}"), [name for name in members if name != victim]
+    if is_recurring := variant.random() < 0.3:
+        failure["how"] = variant.choice(RECURRING_FAULTS)
+    if failure["how"] == "wrong_mtu" or (variant.random() < 0.3 and failure["how"] != "narrow_link"):
+        faults.append(Fault(0.0, "set_value_size", {"bytes": variant.choice((2000, 6000))}))
     faults.append(Fault(rounded(at), "fail_permanently", failure))
     if rng.random() < 0.15:
-        at, others = rounded(max(each.at for each in faults) + 2.0), [name for name in members if name != victim]
+        at = rounded(max(each.at for each in faults) + 2.0)
         for name in rng.sample(others, rng.choice((1, len(others)))):
             faults += [Fault(at, "lose_power", {"node": name}), Fault(at, "start", {"node": name})]
-    faults.sort(key=lambda fault: fault.at)
-    return replace(
-        plan, faults=tuple(faults), seconds=rounded(faults[-1].at + GRACE_SECONDS + seconds * _CHECKED_SHARE)
+    elif variant.random() < 0.2:
+        at, restarted = rounded(max(each.at for each in faults) + GRACE_SECONDS), {"node": variant.choice(others)}
+        faults += [Fault(at, "stop", restarted), Fault(rounded(at + _RESTART_SECONDS), "start", restarted)]
+    plan = replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
+    share = _RECURRING_CHECKED_SHARE if is_recurring else _CHECKED_SHARE
+    return replace(plan, seconds=rounded(checks_begin_at(plan) + seconds * share))
+
+
+def checks_begin_at(plan: Plan) -> float:
+    """Return the time from which the requests of a plan must succeed."""
+    is_recurring = any(fault.params.get("how") in RECURRING_FAULTS for fault in plan.faults)
+    return max([0.0, *(fault.at for fault in plan.faults)]) + (
+        _RECURRING_GRACE_SECONDS if is_recurring else GRACE_SECONDS
     )
 
 

@@ -9,16 +9,19 @@ from collections.abc import Mapping
 from math import inf
 
 from kvbus.consensus.group import Role
-from kvbus.core.links import Impairment
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.liveness.clients import DEGRADED, Attempt
 from kvbus.torture.liveness.draw import GRACE_SECONDS
+from kvbus.torture.liveness.faults import VictimFault
 from kvbus.torture.swarm.losses import Losses
 
 _POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
 _SLOW = ("slow_link", "slow_disk")
+_PARTIAL = ("partly_connected", "flapping_peer_link")
+_SLOW_ROUND_TRIP_SECONDS = 0.5
+_SERVES_REBUILDS = (*_SLOW, "fill_disk", "flapping_client_link")
 
 
 class KnownLimits:
@@ -27,6 +30,7 @@ class KnownLimits:
     def __init__(self, world: World, losses: Losses, written_at: Mapping[str, Mapping[bytes, float]]) -> None:
         self._world, self._losses, self._written_at = world, losses, written_at
         self._victim = self._how = ""
+        self._fault: VictimFault | None = None
         self._has_formed = False
         # The Raft groups that were still forming when the victim failed.
         self._unformed: set[int] = set()
@@ -40,9 +44,9 @@ class KnownLimits:
         self._staying: set[str] = set()
         self._poll()
 
-    def record_failure(self, victim: str, how: str) -> None:
+    def record_failure(self, victim: str, fault: VictimFault) -> None:
         """Record the state of the cluster at the moment when a member fails."""
-        world, self._victim, self._how = self._world, victim, how
+        world, self._victim, self._how, self._fault = self._world, victim, fault.how, fault
         if not self._has_formed:
             written = [(name, key) for name, keys in self._written_at.items() if self._is_cp(name) for key in keys]
             self._unformed = set(world.topology.raft_group_of) - {self._group_of(*each) for each in written}
@@ -58,7 +62,7 @@ class KnownLimits:
         onsets = self.blocked_at, self._saturated_at, self._removed_at
         if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in onsets):
             return True
-        if self._how == "slow_link" and not (attempt.error or attempt.node or self._is_marked_slow()):
+        if self._is_tolerably_slow() and not (attempt.error or attempt.node):
             return True
         if self._how in (*_SLOW, "narrow_link") and attempt.start < self._switching_at and not attempt.error:
             return True
@@ -84,7 +88,7 @@ class KnownLimits:
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
         topology = self._world.topology
-        if topology.witnesses and self._how == "partly_connected" and self._led_at:
+        if topology.witnesses and self._how in _PARTIAL and self._led_at:
             # The victim and the witness may have acknowledged writes that no other replica has.
             return True
         return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
@@ -97,8 +101,19 @@ class KnownLimits:
         """Return whether the victim is slow and has led a Raft group, which a backup then cannot pause in time."""
         return self._how in _SLOW and bool(self._led_at)
 
-    def _is_marked_slow(self) -> bool:
-        return bool(self._world.processes[self._victim].node.links.marked[Impairment.SLOW])
+    def overdue_rebuilds(self) -> list[str]:
+        """Return the members that are still rebuilding, although every owner of their partitions can serve them."""
+        world, overdue = self._world, list[str]()
+        for name in sorted(self._rebuilding(world.timeline.now)):
+            process, victim = world.processes[name], world.processes[self._victim]
+            needs_victim = any(process.index in each and victim.index in each for each in world.topology.raft_voters)
+            needs_victim |= any(process.index in each and victim.index in each for each in world.topology.owners)
+            if process.is_up and process.node.lacks_data() and (self._how in _SERVES_REBUILDS or not needs_victim):
+                overdue.append(name)
+        return overdue
+
+    def _is_tolerably_slow(self) -> bool:
+        return self._fault is not None and 0 < 2 * self._fault.delay_seconds < _SLOW_ROUND_TRIP_SECONDS
 
     def _excuses_in(self, partition: int, attempt: Attempt) -> bool:
         topology, is_cp = self._world.topology, self._is_cp(attempt.keyspace)
@@ -120,7 +135,7 @@ class KnownLimits:
             return isinstance(w, int) and w <= 1 + min(removed, total_replicas(topology.replicas) - len(replicas))
         if not is_cp:
             is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
-            return self._how == "partly_connected" and is_forwarded_put and attempt.error == DEGRADED
+            return self._how in _PARTIAL and is_forwarded_put and attempt.error == DEGRADED
         return group in self._unformed or (is_led and self.has_slow_leader() and not attempt.error)
 
     def _poll(self) -> None:
@@ -130,7 +145,7 @@ class KnownLimits:
             self._has_formed = self._has_formed or all(each.node.is_ready() for each in world.processes.values())
             return
         victim = world.processes[self._victim]
-        if victim.is_hung:
+        if victim.is_hung and self._how != "recurring_hang":
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)

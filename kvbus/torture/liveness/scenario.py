@@ -12,7 +12,6 @@ from kvbus.backup.manifest import KeyspaceBackup
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
-from kvbus.sim.network import BadLine, Direction
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SwitchOptions
 from kvbus.testing.history import History
@@ -20,7 +19,8 @@ from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.liveness.clients import PREFIX, Attempt, Clients
-from kvbus.torture.liveness.draw import GRACE_SECONDS
+from kvbus.torture.liveness.draw import GRACE_SECONDS, checks_begin_at
+from kvbus.torture.liveness.faults import VictimFault
 from kvbus.torture.liveness.limits import KnownLimits
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
@@ -42,6 +42,7 @@ class LivenessScenario:
         self._operator = Operator(plan, world, self._clients.start)
         self._limits = KnownLimits(world, self._operator.losses, self._clients.written_at)
         self._failure = next((fault.params for fault in plan.faults if fault.kind == "fail_permanently"), None)
+        self._fault = VictimFault(plan, world, self._operator, self._rng)
         # The victim, and all members at the time of its failure.
         self._victim, self._members = "", list[str]()
         self._verdicts: list[Verdict] = []
@@ -63,11 +64,12 @@ class LivenessScenario:
             "fail_permanently": lambda fault: self._fail(),
             "backup": lambda fault: self._back_up(list(plan.keyspaces()), {}),
             "switch": self._switch,
+            "set_value_size": lambda fault: setattr(self._clients, "value_bytes", fault.params["bytes"]),
             **dict.fromkeys(SCRATCH_FAULTS, Scratch(plan, self._world, {}).apply),
         }
         for fault in plan.faults:
             timeline.at(fault.at, partial(actions.get(fault.kind, self._operator.apply), fault))
-        timeline.run(max([0.0, *(fault.at for fault in plan.faults)]) + GRACE_SECONDS)
+        timeline.run(checks_begin_at(plan))
         if self._failure is not None:
             attempts, is_second_loss = self._observe_service(), self._limits.is_second_loss()
             problem = self._apply_remedy(str(self._failure["remedy"]))
@@ -79,6 +81,7 @@ class LivenessScenario:
                     if self._limits.blocked_at < inf:
                         timeline.run(max(0.0, self._limits.blocked_at + GRACE_SECONDS - timeline.now))
                     attempts += self._clients.resume(2 * _PROMPT_SECONDS)
+                    self._fault.end()
                     self._world.kill(self._victim)
                 if not is_second_loss:
                     self._check_writes()
@@ -97,50 +100,16 @@ class LivenessScenario:
         """End all other faults, and give the victim its permanent one."""
         if self._victim or self._failure is None:
             return
-        world, injector, how = self._world, self._operator.injector, str(self._failure["how"])
+        world, injector = self._world, self._operator.injector
         members = self._members = [name for name in world.members() if name in world.processes]
         injector.apply(Fault(0.0, "heal"))
         for name in members:
             injector.repair_machine(name)
             injector.apply(Fault(0.0, "start", {"node": name}))
         self._victim = str(self._failure["node"]) if self._failure["node"] in members else members[-1]
-        self._limits.record_failure(self._victim, how)
-        world.log_event(self._victim, f"fails permanently: {how}")
-        self._inject(how, [world.processes[name].index for name in members if name != self._victim])
-
-    def _inject(self, how: str, peers: list[int]) -> None:
-        network, rng, me = self._world.network, self._rng, self._world.processes[self._victim].index
-        if how == "partly_connected":
-            peers = rng.sample(peers, rng.randint(1, len(peers) - 1))
-        else:
-            # The fault also affects the links to the nodes that join later.
-            peers = [peer for peer in range(2 * len(self._plan.names())) if peer != me]
-        outbound: list[Direction] = [(me, peer) for peer in peers]
-        inbound: list[Direction] = [(peer, me) for peer in peers]
-
-        def apply(kind: str, **params: object) -> None:
-            self._operator.apply(Fault(0.0, kind, {"node": self._victim, **params}))
-
-        if how in ("isolated", "partly_connected"):
-            network.cut(outbound + inbound)
-        elif how in ("no_inbound", "no_outbound"):
-            network.firewall(inbound if how == "no_inbound" else outbound)
-        elif how == "one_way":
-            network.cut(rng.choice((outbound, inbound)))
-        elif how == "slow_link":
-            network.rule(outbound + inbound, BadLine(delay=rng.choice((0.2, 0.4, 0.6))))
-        elif how == "narrow_link":
-            network.limit_bandwidth(outbound + inbound, rng.choice((500, 5000)))
-        elif how == "slow_disk":
-            apply(how, seconds=rng.choice((0.3, 0.8, 2.0)))
-        elif how == "corrupt_table":
-            for _ in range(8):
-                apply(how, position=rng.random())
-            # A restart empties the caches.
-            apply("kill")
-            apply("start")
-        else:
-            apply(how)
+        self._limits.record_failure(self._victim, self._fault)
+        world.log_event(self._victim, f"fails permanently: {self._fault.how}")
+        self._fault.inject(self._victim, members)
 
     def _switch(self, fault: Fault) -> None:
         """Switch the default keyspace to the other mode. The victim fails when the command reaches the fault's step."""
@@ -184,8 +153,10 @@ class LivenessScenario:
                 [name for name in self._healthy() if name in self._members], limits.excuses_unready
             )
             timeline.run(_POLL_SECONDS)
-        self._report("ready", len(self._healthy()), unready)
         attempts = clients.finish(start)
+        timeline.poll(_REMEDY_SECONDS, lambda: not limits.overdue_rebuilds())
+        unready += [f"{name} does not finish its rebuild" for name in limits.overdue_rebuilds()]
+        self._report("ready", len(self._healthy()), unready)
         timeline.poll(_BACKUP_SECONDS, lambda: all(each.end < inf for each in backups.values()))
         return [each for each in (*attempts, *backups.values()) if not limits.excuses(each)]
 
@@ -195,6 +166,7 @@ class LivenessScenario:
         world.log_event("operator", f"remedy: {remedy}")
         if victim in world.members():
             if remedy == "replace" or self._limits.forbids_removal():
+                self._fault.end()
                 world.kill(victim)
                 world.heal()
                 self._operator.injector.repair_machine(victim)
