@@ -5,9 +5,12 @@ from __future__ import annotations
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
+from math import inf
 from pathlib import Path
 from random import Random
+from threading import Event
 from types import TracebackType
 from typing import NamedTuple, Self, cast
 
@@ -86,6 +89,7 @@ class Cluster(ABC):
         self.names = list(names)
         self.recorder = Recorder()
         self._link_faults: dict[Fault, LinkFault] = {}
+        self._flaps: list[Fault] = []
         self._opened: list[BlockingOperations | Gateway] = []
         self._recorded = 0
         self._fault_rng = Random(0)
@@ -213,6 +217,41 @@ class Cluster(ABC):
         """
         return self.partition(f"{sender} -> {receivers}")
 
+    def flap(self, text: str, *, down_s: float = 3.0, up_s: float = 5.0) -> Fault:
+        """Create a network partition that comes and goes, as a flapping link does. It begins with an outage.
+
+        Args:
+            text: The sides, as for :meth:`partition`.
+            down_s: The length of each outage in seconds.
+            up_s: The time between two outages in seconds.
+
+        Returns:
+            The active fault.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        if not (0 < down_s < inf and 0 < up_s < inf):
+            raise ConfigError(f"down_s and up_s must be positive numbers of seconds, not {down_s} and {up_s}")
+        outages = [self.partition(text)]
+
+        def toggle() -> float:
+            if outages:
+                outages.pop().end()
+                return up_s
+            outages.append(self.partition(text))
+            return down_s
+
+        def end() -> None:
+            self._flaps.remove(fault)
+            stop()
+            for outage in outages:
+                outage.end()
+
+        stop, fault = self._repeat(toggle, down_s), Fault(end)
+        self._flaps.append(fault)
+        return fault
+
     def delay(self, text: str, *, ms: int, jitter_ms: int = 0) -> Fault:
         """Delay the messages between nodes without reordering them, as ``kvbus fault delay`` does.
 
@@ -287,7 +326,8 @@ class Cluster(ABC):
         raise ConfigError(_NO_LOST_REPLIES)
 
     def heal(self) -> None:
-        """End all network partitions, delays and drops."""
+        """End all network partitions, flapping links, delays and drops."""
+        self._end_flaps()
         self._link_faults.clear()
         self._reapply_link_faults()
 
@@ -562,7 +602,8 @@ class Cluster(ABC):
         try:
             self._apply(self._link_faults[fault])
         except BaseException:
-            self.heal()
+            self._link_faults.clear()
+            self._reapply_link_faults()
             raise
         return fault
 
@@ -570,7 +611,28 @@ class Cluster(ABC):
         if self._link_faults.pop(fault, None) is not None:
             self._reapply_link_faults()
 
+    def _repeat(self, action: Callable[[], float], seconds: float) -> Callable[[], None]:
+        """Call ``action`` after ``seconds``, and then after each delay that it returns. Return what stops that."""
+        is_stopped, pool = Event(), ThreadPoolExecutor(1)
+
+        def run(delay_seconds: float) -> None:
+            while not is_stopped.wait(delay_seconds):
+                delay_seconds = action()
+
+        def stop() -> None:
+            is_stopped.set()
+            pool.shutdown()
+            running.result()
+
+        running = pool.submit(run, seconds)
+        return stop
+
+    def _end_flaps(self) -> None:
+        for flap in list(self._flaps):
+            flap.end()
+
     def _close_opened(self) -> None:
+        self._end_flaps()
         while self._opened:
             self._opened.pop().close()
 

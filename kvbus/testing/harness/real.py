@@ -185,7 +185,8 @@ class RealCluster(Cluster):
         self._apply_link_faults_at(name)
 
     def _apply_link_faults_at(self, name: str) -> None:
-        for fault in self._link_faults.values():
+        # The thread of a flapping link may change the faults meanwhile.
+        for fault in list(self._link_faults.values()):
             self._processes.inject(name, *fault)
 
     def _pause(self, name: str) -> None:

@@ -9,6 +9,7 @@ from functools import partial, wraps
 from itertools import count
 from math import inf
 from random import Random
+from threading import Event
 from typing import Any, NoReturn, TypeVar, cast
 
 from kvbus.client import AsyncClient, Client
@@ -252,6 +253,17 @@ class SimulatedCluster(Cluster):
         for fault in self._link_faults.values():
             self._apply(fault)
         self._note_link_faults()
+
+    @_exclusive
+    def _repeat(self, action: Callable[[], float], seconds: float) -> Callable[[], None]:
+        timeline, is_stopped = self.world.timeline, Event()
+
+        def run() -> None:
+            if not is_stopped.is_set():
+                timeline.at(timeline.now + action(), run)
+
+        timeline.at(timeline.now + seconds, run)
+        return is_stopped.set
 
     def _note_link_faults(self) -> None:
         rules = [fault.rule for fault in self._link_faults.values()]

@@ -37,6 +37,22 @@ def test_a_node_is_killed_started_stopped_and_restarted(kvbus_cluster):
     assert kvbus_cluster.client("n3").get(b"k").value == b"v"
 
 
+def test_link_flaps_until_the_fault_ends(kvbus_cluster):
+    client = kvbus_cluster.client("n1")
+    with kvbus_cluster.flap("n1 | n2,n3", down_s=3, up_s=4):
+        seen, end = [], kvbus_cluster.now() + 30
+        while seen != [True, False, True] and kvbus_cluster.now() < end:
+            is_degraded = client.put(b"k", b"v").degraded
+            seen += [is_degraded] * (seen[-1:] != [is_degraded])
+            kvbus_cluster.sleep(0.2)
+    assert seen == [True, False, True]
+    kvbus_cluster.wait_linked()
+    kvbus_cluster.sleep(5)
+    assert not client.put(b"k", b"v").degraded
+    with pytest.raises(ConfigError, match="down_s"):
+        kvbus_cluster.flap("n1", down_s=0)
+
+
 def test_trouble_is_in_force_until_its_end(kvbus_cluster):
     client = kvbus_cluster.client("n2")
     with kvbus_cluster.pause("n1"):
