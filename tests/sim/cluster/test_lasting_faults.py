@@ -6,6 +6,7 @@ import pytest
 
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.probation import FIRST_SECONDS
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
 from tests.machine_steps import get, put
@@ -72,7 +73,7 @@ def test_idle_clients_leave_a_faulty_node_and_return_when_it_has_recovered(mode,
         world.timeline.run(seconds)
         assert not failures(world, shells, put)
     world.resume("n3") if fault == "hung" else world.heal()
-    world.timeline.run(4)
+    world.timeline.run(FIRST_SECONDS + 4)
     assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
 
 
@@ -156,7 +157,7 @@ def test_clients_leave_a_node_whose_links_are_all_slow():
     world.timeline.run(6)
     assert not failures(world, shells, put)
     world.heal()
-    world.timeline.run(5)
+    world.timeline.run(FIRST_SECONDS + 5)
     assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
 
 

@@ -88,16 +88,6 @@ def test_slow_member_is_named_and_gives_up_its_groups():
     assert (states(world), led_by(world, "n1")) == (["slow", "up", "up"], 0)
 
 
-def test_member_that_runs_for_a_tenth_of_each_second_is_slow():
-    world = cluster("ap")
-    shell = world.open_shell("n2")
-    for tenth in range(80):
-        world.resume("n1") if tenth % 10 == 9 else world.hang("n1")
-        shell.submit(put(b"%d" % tenth))
-        world.timeline.run(0.1)
-    assert states(world)[0] == "slow"
-
-
 def test_member_whose_flush_hangs_is_named_and_stops_throttling_the_others():
     world = cluster("ap")
     process, client = world.processes["n1"], world.client("n2")

@@ -25,7 +25,7 @@ def test_plan_round_trips(seed: int) -> None:
 def test_every_fault_kind_except_job_specific_ones_is_drawn_by_some_seed() -> None:
     drawn = {fault.kind for seed in range(200) for mode in ("ap", "cp") for fault in draw_plan(seed, mode=mode).faults}
     drawn |= {fault.kind for seed in range(200) for fault in draw_swarm_plan(seed).faults}
-    drawn |= {fault.kind for fault in draw_liveness_plan(1).faults}
+    drawn |= {fault.kind for seed in range(20) for fault in draw_liveness_plan(seed).faults}
     assert drawn == set(FAULT_FIELDS)
 
 
