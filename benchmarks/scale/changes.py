@@ -78,8 +78,12 @@ class _Traffic:
         """Get every acknowledged key, and wait until all earlier calls have ended."""
         found: list[bool] = []
         expected = list(self._acknowledged)
+
+        def settle(key: bytes, outcome: Outcome) -> None:
+            found.append(_has_value(outcome, key))
+
         for keyspace, key in expected:
-            self._shells[0].submit(Call(keyspace, key, None, lambda got, key=key: found.append(_has_value(got, key))))
+            self._shells[0].submit(Call(keyspace, key, None, partial(settle, key)))
         self._world.timeline.run(DEADLINE_MS / 1000)
         return len(expected) - sum(found)
 

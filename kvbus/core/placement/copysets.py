@@ -142,8 +142,8 @@ class _LanePlacement:
         racks, new = self._group.racks, len(self._lanes)
         lanes = self._empty(new + 1)
         for at, lane in enumerate(self._lanes):
-            for node in lane:
-                lanes.add(at, node)
+            for member in lane:
+                lanes.add(at, member)
         while lanes.open_slots(new):
             spares = [node for node in self._nodes if not lanes.load(node)]
             sizes = Counter(racks[node] for node in spares)
