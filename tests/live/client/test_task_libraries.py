@@ -146,6 +146,8 @@ def test_one_due_job_is_found_among_ten_thousand(nodes):
     started_at = perf_counter()
     assert len(store.get_all_jobs()) == 10_000
     all_seconds = perf_counter() - started_at
+    # A paused scheduler processes its due jobs once more while it shuts down.
+    scheduler.remove_job("0")
     scheduler.shutdown()
     print(f"one due job: {median(seconds) * 1000:.1f} ms; all jobs: {all_seconds * 1000:.0f} ms")
     assert median(seconds) < all_seconds / 10
