@@ -79,6 +79,10 @@ class CorruptionError(KvbusError):
         return type(self), (self.message, self.path, self.offset)
 
 
+class DivergenceError(KvbusError):
+    """A Raft leader's log contradicts entries that this node has committed, because other members have lost them."""
+
+
 class PeerProtocolError(KvbusError):
     """A peer sent bytes that PEER_PROTOCOL.md does not allow."""
 

@@ -45,6 +45,7 @@ _NIGHTLY = (
     "sim/torture/test_saved_plans.py",
     "sim/disks/test_damage_matrix.py",
     "sim/disks/test_full_disk_matrix.py",
+    "sim/disks/test_rollbacks.py",
     "sim/node/test_malformed_frames.py",
 )
 # The tests on real processes that guard against lost, corrupt or wrongly ordered data.

@@ -47,6 +47,7 @@ class BackupOptions:
         each_group: Whether each Raft group is captured at its own point in time, so that no group is paused.
         allows_stale: Whether a partition may be copied from one node that may lack acknowledged writes, or may be left
             out if no replica of it can be reached.
+        node: The only member to read from, or empty for all. It requires ``allows_stale``.
     """
 
     run_id: bytes
@@ -54,6 +55,7 @@ class BackupOptions:
     keyspaces: Sequence[str] = ()
     each_group: bool = False
     allows_stale: bool = False
+    node: str = ""
 
 
 class _Pinned(NamedTuple):
@@ -144,12 +146,12 @@ class Backup:
 
     def _survey_until(self, is_enough: Callable[[Survey], bool]) -> Procedure[Survey]:
         """Repeat the survey until ``is_enough`` accepts it or the rounds are used up. Return the last survey."""
-        survey = yield from survey_members()
+        survey = yield from survey_members(only=self._options.node)
         for _ in range(_ROUNDS):
             if is_enough(survey):
                 break
             yield Sleep(_RETRY_SECONDS)
-            survey = yield from survey_members()
+            survey = yield from survey_members(only=self._options.node)
         return survey
 
     def _confirming_survey(self) -> Procedure[Survey]:
@@ -225,7 +227,7 @@ class Backup:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
-                survey = yield from survey_members()
+                survey = yield from survey_members(only=self._options.node)
             survey = yield from self._wait_for_leaders(mode, survey)
             leaders = survey.offers(mode)
             if len(leaders) < self._partitions:
@@ -259,7 +261,7 @@ class Backup:
             if len(survey.offers(mode)) == self._partitions:
                 break
             yield Sleep(_RETRY_SECONDS)
-            survey = yield from survey_members()
+            survey = yield from survey_members(only=self._options.node)
         missing = self._partitions - len(survey.offers(mode))
         if missing and not (self._options.allows_stale and survey.replies):
             full = ", ".join(node for node, reply in survey.replies.items() if reply.get("room_mib") == 0)
@@ -331,7 +333,7 @@ class Backup:
             if idle_rounds == _ROUNDS:
                 raise self._incomplete(name, next(filter(None, errors), None), survey)
             yield Sleep(_RETRY_SECONDS)
-            survey = yield from survey_members()
+            survey = yield from survey_members(only=self._options.node)
 
     def _max_idle_rounds(self, survey: Survey) -> int:
         """Return the number of rounds to wait for partitions that no node offers."""
@@ -354,7 +356,7 @@ class Backup:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
-            survey = yield from survey_members({"salvage": True})
+            survey = yield from survey_members({"salvage": True}, only=self._options.node)
             if silent := [node for node in survivors if node in survey.errors]:
                 error = NoQuorum(f"{', '.join(silent)} stopped answering during the salvage; run the backup again")
                 continue

@@ -9,7 +9,7 @@ from statistics import median_low
 
 from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, single
 from kvbus.core.capabilities import Capabilities, reported_capabilities
-from kvbus.errors import ClientError, Unauthorized, Unsupported
+from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupported
 
 _DEADLINE_MS = 2000
 
@@ -69,10 +69,11 @@ class Survey:
         return max(self.replies.values(), key=lambda reply: int(reply["epoch"]), default=dict[str, object]())
 
 
-def survey_members(fields: Mapping[str, object] | None = None) -> Procedure[Survey]:
-    """Send ``admin.backup`` with ``fields`` to every member.
+def survey_members(fields: Mapping[str, object] | None = None, *, only: str = "") -> Procedure[Survey]:
+    """Send ``admin.backup`` with ``fields`` to every member. With ``only``, all other members count as unreachable.
 
     Raises:
+        BadRequest: ``only`` is not the name of a member.
         Unsupported: A member runs a version without backups.
         ClientError: No node reports the topology, or the credentials lack the admin role.
     """
@@ -80,8 +81,12 @@ def survey_members(fields: Mapping[str, object] | None = None) -> Procedure[Surv
     if isinstance(topology, ClientError):
         raise topology
     names: Sequence[str] = [node["name"] for node in topology["nodes"] if node["status"] != "gone"]
-    results = yield Parallel([single(AdminRequest(name, "backup", fields or {}, _DEADLINE_MS)) for name in names])
-    outcomes: dict[str, Reply | ClientError] = dict(zip(names, results, strict=True))
+    if only and only not in names:
+        raise BadRequest(f"no member is named {only!r}; there are: {', '.join(names)}")
+    asked = [only] if only else names
+    results = yield Parallel([single(AdminRequest(name, "backup", fields or {}, _DEADLINE_MS)) for name in asked])
+    outcomes: dict[str, Reply | ClientError] = dict(zip(asked, results, strict=True))
+    outcomes |= {name: NoQuorum("it was not selected") for name in names if name not in asked}
     errors = {name: each for name, each in outcomes.items() if isinstance(each, ClientError)}
     if outdated := [name for name, error in errors.items() if isinstance(error, Unsupported)]:
         raise Unsupported(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from random import Random
 
 from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
+from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.topology import Topology
 from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex, NodeMask
@@ -23,11 +24,13 @@ class Digest:
     Attributes:
         heartbeats: The highest known heartbeat of each member, by short id.
         suspected: The members that the sender itself suspects.
+        report: The id of the sender's start and its synced LSN, or None for a receiver of an older version.
     """
 
     sender: NodeIndex
     heartbeats: Sequence[Heartbeat]
     suspected: NodeMask
+    report: tuple[int, int] | None = None
 
 
 class Gossip:
@@ -41,7 +44,9 @@ class Gossip:
         rng: Random,
         encode: Callable[[Digest, str], bytes],
         decode: Callable[[bytes], Digest],
+        rollbacks: RollbackDetector | None = None,
     ) -> None:
+        self.rollbacks = rollbacks or RollbackDetector()
         self._me = me
         self._incarnation = incarnation
         self._rng = rng
@@ -61,6 +66,8 @@ class Gossip:
                 continue
             if digest.sender != self._me:
                 self._failure_detector.merge(digest.sender, digest.heartbeats, digest.suspected)
+                if digest.report is not None:
+                    self.rollbacks.record_report(*digest.report)
         return dropped
 
     def run_round(self, topology: Topology, connected: NodeMask) -> list[tuple[bytes, bytes]]:
@@ -76,7 +83,9 @@ class Gossip:
         suspected = sum(1 << member for member in current_members if detector.suspects(member))
         others = [member for member in current_members if member != self._me]
         receivers = self._rng.sample(others, min(FANOUT, len(others)))
-        digest = Digest(self._me, [detector.heartbeat(member) for member in members], suspected)
+        position = self.rollbacks.position
+        report = None if position is None else (position.start_id, position.lsn)
+        digest = Digest(self._me, [detector.heartbeat(member) for member in members], suspected, report)
         names = [topology.members[receiver].name for receiver in receivers]
         return [(name.encode(), self._encode(digest, name)) for name in names]
 

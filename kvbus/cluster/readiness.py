@@ -64,11 +64,15 @@ class Readiness:
 
         An emptied or restored directory gets a new voter id, so an id that both documents register proves that the
         directory is the same. The first document registers no ids, and the second has the ids that voted for it.
+
+        A disk image has the same voter id, and may predate votes in a mode that the document adds. The node can rule
+        that out only if the document was decided after its peers accepted it.
         """
         previous = self._topology.state
         documents = [document] if document.epoch == FIRST_EPOCH + 1 else [previous, document]
         is_same = all(each.entries[self._links.me].voter == voter != "" for each in documents)
-        self.same_directory_since = previous.epoch if is_same and not self.is_rebuilding else 0
+        was_current = not self._others() or (self._accepted_by != 0 and not self.peers_ahead())
+        self.same_directory_since = previous.epoch if is_same and was_current and not self.is_rebuilding else 0
 
     def record_handshakes(self, tick: Tick) -> None:
         """Record the handshakes in ``tick``, the input of one step of the node."""

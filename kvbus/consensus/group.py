@@ -19,6 +19,8 @@ The replica follows these rules:
 - A committed entry is applied even if this replica's own copy is not durable yet. This is safe because a majority
   has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
+- Just after its start, a replica campaigns only if all connected members grant its pre-vote. If the members were
+  restored from disk images of different ages, the one with the newest log then becomes the leader.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
   leader appends an entry. The learner becomes a voter when it has that entry, and a quorum has acknowledged either
   the entry or a later heartbeat.
@@ -32,9 +34,10 @@ CheckQuorum and ReadIndex.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from math import inf
 from random import Random
 
 from kvbus.consensus.catch_up import CatchUp
@@ -59,6 +62,8 @@ from kvbus.ports.raft_log import RaftLog
 
 _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 _RESPONSES = (AppendResponse, HeartbeatResponse)
+_UNANIMOUS_ELECTIONS = 4
+"""The number of election timeouts after a start during which a pre-vote needs all connected members."""
 
 
 class Role(Enum):
@@ -88,6 +93,7 @@ class Group:
             See :class:`.GroupLog`.
         delays: The seconds by which the timeouts for each peer are extended, because its link is congested. The caller
             keeps this mapping up to date. Safety does not depend on any timeout.
+        connected: Returns the nodes to which this node has a link.
     """
 
     def __init__(
@@ -103,6 +109,7 @@ class Group:
         incarnation: int = 1,
         move_epoch: int = 0,
         delays: Mapping[NodeIndex, float] | None = None,
+        connected: Callable[[], NodeMask] = int,
     ) -> None:
         self.group_id = group_id
         self.log = GroupLog(log, group_id, incarnation, move_epoch)
@@ -118,6 +125,9 @@ class Group:
         self._leader_contact_at, self._leader_active_at = now - timing.election_seconds, now
         # The votes received as a pre-candidate or a candidate.
         self._votes = VoteTally(self._member_count)
+        self._connected = connected
+        # It becomes -inf as soon as the group has a leader.
+        self._unanimous_until = now + _UNANIMOUS_ELECTIONS * timing.election_seconds
         # The read index and the tokens of the reads that a quorum has confirmed and that wait for entries to apply.
         self.confirmed_reads: deque[tuple[int, list[object]]] = deque()
         # It becomes None once this replica has had every committed entry. A sole replica always has them.
@@ -415,6 +425,7 @@ class Group:
     def _record_leader_contact(self, leader: NodeIndex, now: float, output: Output) -> None:
         if self.leader != leader:
             self._become_follower(now, leader, output)
+            self._unanimous_until = -inf
             output.leader_changes += 1
         self._leader_contact_at = self._leader_active_at = now
         self._election_at = now + self._election_timeout
@@ -505,10 +516,14 @@ class Group:
             # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
             self._abandon_election()
         elif self._votes.add_vote(voter, is_learner):
-            if self.role is Role.PRE_CANDIDATE:
-                self._campaign(now, output)
-            else:
+            if self.role is not Role.PRE_CANDIDATE:
                 self._become_leader(now, output)
+            elif now >= self._unanimous_until or self._has_all_connected_votes():
+                self._campaign(now, output)
+
+    def _has_all_connected_votes(self) -> bool:
+        connected = self._connected()
+        return all(self._votes.has_granted(peer) for peer in self._peers if connected >> peer & 1)
 
     def _abandon_election(self) -> None:
         """Return a pre-candidate or a candidate to the follower role. Its election timer keeps running."""
@@ -526,6 +541,7 @@ class Group:
             self._become_follower(now, None, output)
             return
         self.role, self.leader_state, self.leader = Role.LEADER, leader_state, self.me
+        self._unanimous_until = -inf
         output.leader_changes += 1
         for peer in self._peers:
             self._send_append(peer, output)

@@ -317,7 +317,8 @@ class LeaderState:
             lowest = max(follower.match_index, self._log.first_available_index - 1)
             while hint > lowest and (self._log.available_term(hint) or 0) > response.hint_term:
                 hint -= 1
-            follower.next_index = hint + 1
+            # The follower's last entry is sent again, so that the follower compares its contents.
+            follower.next_index = hint if hint > lowest else hint + 1
             follower.is_probing = True
         assert follower.match_index < follower.next_index, "a matched entry is never sent again"
 

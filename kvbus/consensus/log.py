@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from kvbus.consensus.messages import RequestVote
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus.errors import ReadOnly
+from kvbus.errors import DivergenceError, ReadOnly
 from kvbus.ports.raft_log import HardState, RaftLog, archive_of
 
 _ENTRY_OVERHEAD_BYTES = 64
@@ -335,15 +335,44 @@ class GroupLog:
         """Append a leader's entries if the log matches at ``previous_index``, and return whether it does.
 
         Raises:
+            DivergenceError: The leader's log contradicts this one.
             ReadOnly: The disk is full. Nothing was changed.
         """
         if previous_index == self.last_index and previous_term == self._last_term and self.is_complete and terms:
             self.append(previous_index + 1, terms, entries)
             return True
+        self.check_leader_entry(previous_index, previous_term, commit)
         if not self.match_term(previous_index, previous_term):
             return False
+        for index, term, entry in zip(range(previous_index + 1, self.last_index + 1), terms, entries, strict=False):
+            self.check_leader_entry(index, term, commit, entry)
         self.append_from_leader(previous_index, terms, entries, commit)
         return True
+
+    def check_leader_entry(self, index: int, term: int, commit: int, entry: bytes | None = None) -> None:
+        """Check that a leader whose log has this entry can also have this replica's entries up to ``commit``.
+
+        Raft guarantees that, unless members have lost entries without noticing it. Those members can even elect a
+        second leader for a term, whose entries differ only in their contents.
+
+        Raises:
+            DivergenceError: The leader's log contradicts this one.
+        """
+        if not self.is_complete:
+            return
+        committed = max(min(commit, self.last_index), self.first_index - 1)
+        if index > committed:
+            is_consistent = term >= self.term_at(committed)
+        elif index >= self.first_index - 1:
+            is_consistent = term == self.term_at(index)
+        else:
+            is_consistent = term <= self.term_at(self.first_index - 1)
+        if is_consistent and entry is not None and index >= self.first_index and term == self.term_at(index):
+            is_consistent = [entry] == self.entries(index, index)
+        if not is_consistent:
+            raise DivergenceError(
+                f"entry {index} of the leader of Raft group {self._group_id} contradicts the committed entries"
+            )
 
     def append_from_leader(
         self, previous_index: int, terms: Sequence[int], entries: Sequence[bytes], commit: int

@@ -39,3 +39,7 @@ class VoteTally:
         self._granted[member] = is_learner
         voters = sum(not each for each in self._granted.values())
         return 2 * voters > self._member_count or len(self._granted) == self._member_count
+
+    def has_granted(self, member: int) -> bool:
+        """Return whether the member has granted its vote."""
+        return member in self._granted

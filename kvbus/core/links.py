@@ -159,6 +159,8 @@ class Links:
         self.rejected_reason = ""
         # True while that reason results from a handshake, and not only from a new or copied data directory.
         self.is_refused = False
+        # True if this node stays apart from all peers, to preserve committed writes that they have lost.
+        self.is_diverged = False
         self._was_accepted = self._has_left = False
         # True once another member has reported that this node is no longer a member.
         self.is_removal_confirmed = False
@@ -189,7 +191,7 @@ class Links:
         If no peer has accepted this node since it started, the node stops serving clients, because their writes would
         never be replicated.
         """
-        if not (self._was_accepted or self._has_left):
+        if not (self._was_accepted or self._has_left or self.is_diverged):
             self.rejected_reason = f"no other member has accepted this node: {reason}"
             self.is_refused = not is_presumed
 
@@ -197,6 +199,11 @@ class Links:
         """Record that this node is among the nodes of another cluster. It rejects all clients until a link comes up."""
         if not self._has_left:
             self.rejected_reason, self.is_refused = reason, True
+
+    def record_divergence(self, reason: str) -> None:
+        """Record that this node's data contradicts the cluster's. It rejects all clients, and no link comes up."""
+        self.rejected_reason = reason
+        self.is_refused = self.is_diverged = True
 
     def became_only_member(self) -> None:
         """Record that all other members were removed. No peer can accept this node any more, so it serves clients."""

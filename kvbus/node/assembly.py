@@ -17,7 +17,9 @@ from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
 from kvbus.cluster.peer_outages import STOPPING
 from kvbus.cluster.readiness import Readiness
+from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.config.loader import NodeConfig
+from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
@@ -28,6 +30,7 @@ from kvbus.core.topology.features import (
     FEATURES,
     FILE_KEYSPACES,
     FRAGMENTS,
+    POSITIONS,
     STOP_NOTICE,
     STORAGE_BACKLOG,
     mode_features,
@@ -45,7 +48,7 @@ from kvbus.node.mode_registry import ModeRegistry
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.plugins import installed_modes, mode_plugin
-from kvbus.ports.engine import Engine
+from kvbus.ports.engine import Engine, SyncingEngine
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
 from kvbus.store.engine_ranges import iterate
 from kvbus.wire.client_requests import RequestParser
@@ -115,17 +118,10 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
     return False
 
 
-def _saved_lease_start(identity: NodeIdentity, engine: Engine) -> int | None:
-    """Return the epoch lease saved by a clean shutdown, unless the engine has lost data since then."""
-    if identity.epoch_range_start is None or engine.recovered_lsn == identity.shutdown_lsn:
-        return identity.epoch_range_start
-    logger.error(
-        "the data end at LSN %d, and the clean stop left LSN %d: what is missing is lost here, until its keys are "
-        "written again; other replicas may still have it. No version number is given again",
-        engine.recovered_lsn,
-        identity.shutdown_lsn,
-    )
-    return None
+def _rollback_detector(identity: NodeIdentity, engine: Engine) -> RollbackDetector:
+    """Create the detector. With an engine that does not know its synced LSN, peers can notice only lost starts."""
+    synced_lsn = (lambda: engine.synced_lsn) if isinstance(engine, SyncingEngine) else (lambda: 0)
+    return RollbackDetector(identity.starts, identity.peer_positions, synced_lsn, identity.loss)
 
 
 def _context(
@@ -140,7 +136,9 @@ def _context(
     me = topology.index[config.name]
     links = Links(me, len(topology.members), dc=topology.members[me].dc)
     has_peers = topology.member_mask != 1 << me
-    if not identity.joined and has_peers:
+    if identity.divergence:
+        links.record_divergence(divergence_advice(config.name, identity.divergence))
+    elif not identity.joined and has_peers:
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
         links.record_rejection("its data directory is new", is_presumed=True)
@@ -161,7 +159,8 @@ def _context(
         limits=config.limits,
         metrics=metrics,
         incarnation=identity.incarnation,
-        hold_floor=_saved_lease_start(identity, engine),
+        start_id=identity.starts[-1].start_id if identity.starts else 0,
+        hold_floor=identity.epoch_range_start,
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
         pacer=Pacer(config.repair_cpu_share),
@@ -245,13 +244,15 @@ def _gossip(
     identity: NodeIdentity,
     agreements: Callable[[], Sequence[str]],
     feature_gate: FeatureGate,
+    rollbacks: RollbackDetector,
 ) -> Gossip:
     codec = lru_cache(maxsize=4)(partial(DigestCodec, config.cluster))
     cluster_agreement = config.cluster_fingerprint()
 
     def encode(digest: Digest, receiver: str) -> bytes:
         agreement = cluster_agreement if feature_gate.has(receiver, FILE_KEYSPACES) else agreements()[0]
-        return codec(agreement).encode(digest)
+        has_reports = feature_gate.has(receiver, POSITIONS)
+        return codec(agreement).encode(digest if has_reports else replace(digest, report=None))
 
     return Gossip(
         me=me,
@@ -259,6 +260,7 @@ def _gossip(
         rng=Random(f"{config.name} {identity.node_id} {identity.incarnation}"),
         encode=encode,
         decode=lambda frame: codec(cluster_agreement, agreements()[0]).decode(frame),
+        rollbacks=rollbacks,
     )
 
 
@@ -333,6 +335,10 @@ def assemble(
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
     readiness = Readiness(topology, links, is_rebuilding=context.is_rebuilding, is_copy=context.is_copy)
+    rollbacks = _rollback_detector(identity, engine)
+
+    def is_history_confirmed() -> bool:
+        return rollbacks.is_confirmed_by(topology.names(topology.member_mask & ~(1 << me)))
 
     def all_support(feature: str) -> bool:
         # The gate and the clock are created after the modes, which call these functions only in their steps.
@@ -353,6 +359,7 @@ def assemble(
     context = replace(
         context,
         has_current_topology=readiness.has_current_topology,
+        is_history_confirmed=is_history_confirmed,
         all_support=all_support,
         peer_supports=peer_supports,
         confirmed_ms=confirmed_ms,
@@ -370,6 +377,8 @@ def assemble(
         is_rebuilding=identity.is_rebuilding,
         topology=topology,
         agreements=agreements,
+        rollbacks=rollbacks,
+        is_diverged=links.is_diverged,
     )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
@@ -405,7 +414,7 @@ def assemble(
             served_keyspaces=registry.served_keyspaces,
         ),
         protocols=ClusterProtocols(
-            gossip=_gossip(config, me, identity, agreements, feature_gate),
+            gossip=_gossip(config, me, identity, agreements, feature_gate, rollbacks),
             membership=membership,
             readiness=readiness,
             feature_gate=feature_gate,

@@ -14,13 +14,15 @@ from uuid import uuid4
 from kvbus.cluster.paxos import PaxosState
 from kvbus.config.loader import NodeConfig
 from kvbus.config.overrides import ignored_settings
+from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.topology import Topology
 from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
-from kvbus.errors import ConfigError, ReadOnly
+from kvbus.errors import ConfigError, DivergenceError, ReadOnly
 from kvbus.node.assembly import Assembly, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
+from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
 from kvbus.ports.disk import HeldDisk
@@ -62,6 +64,7 @@ class DataDirectory:
         """
         self._disk, self._log = disk, log
         self._identity_file = IdentityFile(disk, config.data_dir, new_id)
+        self.positions_file = PeerPositionsFile(disk)
         stored = self._identity_file.read()
         if stored is not None and stored.is_secured and not (config.keys or config.credentials_removed):
             raise ConfigError(
@@ -153,16 +156,47 @@ class DataDirectory:
             self._identity_file.save(replace(updated, epoch_range_start=None))
             self.identity = updated
 
+    def record_start(self, engine: Engine, start_id: int) -> None:
+        """Add this start to the node's history. Call this before the node is assembled on the recovered ``engine``.
+
+        Raises:
+            OSError: The disk is full or failing.
+        """
+        positions = self.positions_file.load(self.identity.peer_positions)
+        self.identity = replace(self.identity.with_start(start_id, engine.recovered_lsn), peer_positions=positions)
+        self._save_identity()
+        if self.identity.loss:
+            self._log("rolled_back", {"reason": self.identity.loss})
+
     def remember_peers(self, handshake: Handshake) -> None:
         """Persist the peers known to the handshake, and whether this node is being rebuilt.
 
         If the write fails in spite of the reserved disk space, the next save writes them.
         """
-        self.identity = self.identity.with_handshake_state(handshake)
+        earlier_loss, self.identity = self.identity.loss, self.identity.with_handshake_state(handshake)
+        handshake.has_unsaved_state = False
+        if self.identity.min_incarnation:
+            self._log("restarting", {"reason": self.identity.loss or "the node needs higher version numbers"})
+        elif self.identity.loss not in ("", earlier_loss):
+            self._log("rolled_back", {"reason": self.identity.loss})
         try:
-            self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, epoch_range_start=None)))
+            self._save_identity()
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
+
+    def record_divergence(self, error: DivergenceError) -> str:
+        """Keep every later start of this directory apart from its peers. Return the message for the operator."""
+        self.identity = replace(self.identity, divergence=str(error))
+        try:
+            self._save_identity()
+        except OSError as cause:
+            self._log("divergence_not_recorded", {"reason": str(cause)})
+        return divergence_advice(self.config.name, str(error))
+
+    def _save_identity(self) -> None:
+        """Write ``node.json`` without the epoch lease, using the reserved disk space if necessary."""
+        try:
+            self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, epoch_range_start=None)))
         finally:
             self._reserved_space.reserve(self.topology.state)
 
@@ -197,6 +231,8 @@ class DataDirectory:
         Raises:
             OSError: A write or an fsync of the engine failed. This is fatal.
         """
+        if self.positions_file.is_behind(positions := assembly.handshake.rollbacks.peers):
+            self.positions_file.save(positions)
         try:
             assembly.node.engine.close()
         except ReadOnly as error:

@@ -20,7 +20,10 @@ incarnation that is 256 or more intervals ahead of the clock. A start that would
 15-second interval. The first start of a copy always waits.
 
 A wrong clock breaks these preconditions. The peers then reject the new or restored directory, and report an incarnation
-that is 256 above the highest one that they have seen. The node stores that incarnation for its next start.
+that is 256 above the highest one that they have seen. The node stores that incarnation and restarts.
+
+A disk image has the stamp of the original, so only the peers can reveal it (:mod:`kvbus.cluster.rollback_detector`).
+The node then restarts as a copy, above the incarnation that the peer has seen and not below that of the clock.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from typing import cast
 from uuid import uuid4
 from zlib import crc32
 
+from kvbus.cluster.rollback_detector import MAX_STARTS, Position
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Folder, HeldDisk
@@ -64,8 +68,7 @@ class NodeIdentity:
         stamp: The disk's stamp (see :mod:`kvbus.ports.disk`) when the file was last saved.
         epoch_range_start: The first version epoch of the epoch lease. It is set only between a clean shutdown and the
             next start.
-        shutdown_lsn: The engine's log sequence number at that shutdown. The lease is valid only if the engine's log
-            still ends at that number, because a node with truncated data would reuse version numbers.
+        shutdown_lsn: The engine's log sequence number at the last clean shutdown.
         joined: Whether another member has accepted the node with this directory.
         is_rebuilding: Whether the directory replaces another one and has not been rebuilt yet.
         copy_of: For a copied directory, the last incarnation whose data it has. It is reset when a peer accepts the
@@ -105,6 +108,30 @@ class NodeIdentity:
     """Whether that file has been written, so that its absence is damage. ``has_topology`` precedes the write."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
     """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
+    starts: tuple[Position, ...] = ()
+    """The latest starts since the last rebuild began, each with the LSN that it recovered."""
+    peer_positions: Mapping[str, Position] = field(default_factory=dict[str, Position])
+    """The latest start of each peer that has accepted this node."""
+    loss: str = ""
+    """The evidence that the directory has gone back in time, until its rebuild has finished."""
+    divergence: str = ""
+    """The evidence that the cluster has replaced committed CP writes of this directory. It is never cleared."""
+
+    def find_loss(self, lsn: int) -> str:
+        """Describe the loss if the log ends at ``lsn``, before an LSN that this file records. Else return nothing."""
+        reached = max([self.shutdown_lsn, *(start.lsn for start in self.starts)])
+        return f"the log ends at LSN {lsn}, but it had reached LSN {reached}" if lsn < reached else ""
+
+    def with_start(self, start_id: int, lsn: int) -> NodeIdentity:
+        """Return this identity with the current start in its history. ``lsn`` is the end of the recovered log.
+
+        A node whose log has lost records must be rebuilt, and does not inherit the epoch lease.
+        """
+        start = Position(self.incarnation, start_id, lsn)
+        if loss := self.find_loss(lsn):
+            return replace(self, starts=(start,), loss=loss, is_rebuilding=True, epoch_range_start=None, shutdown_lsn=0)
+        lease_start = self.epoch_range_start if lsn == self.shutdown_lsn else None
+        return replace(self, starts=(*self.starts, start)[-MAX_STARTS:], epoch_range_start=lease_start)
 
     def with_handshake_state(self, handshake: Handshake) -> NodeIdentity:
         """Return this identity updated with the current state of ``handshake``."""
@@ -117,6 +144,9 @@ class NodeIdentity:
             rebuilt_in=handshake.rebuilt_in,
             min_incarnation=handshake.min_incarnation if handshake.min_incarnation < 1 << _INCARNATION_BITS else 0,
             former_ids=handshake.former_ids,
+            starts=handshake.rollbacks.starts,
+            peer_positions=dict(handshake.rollbacks.peers),
+            loss=handshake.rollbacks.loss,
         )
 
 
@@ -177,18 +207,18 @@ class IdentityFile:
         if identity.layout != layout:
             raise ConfigError(
                 f"{self._display_path} was created for {identity.layout}, not for {layout}; restore [cluster] "
-                "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set): they "
-                "cannot be changed in this version. Or copy the data with kvbus dump and load into a new cluster"
+                "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set). "
+                "Raise the replication factor with kvbus replicas, and give a new node [cluster] join. The other "
+                "settings need a new cluster, into which kvbus dump and load copy the data"
             )
         started = replace(identity, incarnation=identity.incarnation + 1, is_secured=is_secured)
         if identity.min_incarnation:
             # The lease would span the incarnations in between, which belong to another directory.
             incarnation = max(started.incarnation, identity.min_incarnation)
-            started = replace(started, incarnation=incarnation, min_incarnation=0, epoch_range_start=None)
+            started = replace(started, incarnation=incarnation, min_incarnation=0, epoch_range_start=None, starts=())
         elapsed = (wall_ms - _YEAR_2025_MS) // _INTERVAL_MS
-        if not identity.joined and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
-            # Catch up with the clock. Peers may have rejected the previous incarnation because it was not above that of
-            # the replaced directory.
+        if (identity.min_incarnation or not identity.joined) and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
+            # Catch up with the clock, which is above the incarnations of the starts that this directory has not seen.
             started = replace(started, incarnation=elapsed)
         if identity.stamp != self._disk.stamp():
             lowest = self._clock_incarnation(wall_ms) + MAX_INCARNATIONS_AHEAD
@@ -330,6 +360,10 @@ class IdentityFile:
             **({"placements": dict(identity.placements)} if identity.placements else {}),
             **({"typed": list(identity.typed)} if identity.typed else {}),
             **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
+            **({"starts": identity.starts} if identity.starts else {}),
+            **({"peer_positions": dict(identity.peer_positions)} if identity.peer_positions else {}),
+            **({"loss": identity.loss} if identity.loss else {}),
+            **({"divergence": identity.divergence} if identity.divergence else {}),
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -381,6 +415,13 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
             typed=tuple(cast("list[str]", fields.get("typed", ()))),
             file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
+            starts=tuple(map(_position, cast("list[list[int]]", fields.get("starts", [])))),
+            peer_positions={
+                name: _position(numbers)
+                for name, numbers in cast("dict[str, list[int]]", fields.get("peer_positions", {})).items()
+            },
+            loss=str(fields.get("loss", "")),
+            divergence=str(fields.get("divergence", "")),
         )
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CorruptionError(
@@ -393,6 +434,10 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
 def checksum_of(fields: Mapping[str, object]) -> str:
     """Return the CRC-32 of the fields, in hexadecimal."""
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
+
+
+def _position(numbers: list[int]) -> Position:
+    return Position(*(_unsigned(number, 64) for number in numbers))
 
 
 def _unsigned(value: object, bits: int) -> int:

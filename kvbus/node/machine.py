@@ -510,7 +510,8 @@ class Node:
             )
         if self.lacks_data():
             advice = self._recovery_advice("start or force-remove the members that are down")
-            reasons["rebuilding"] = f"the node's replicas are incomplete; {advice}"
+            cause = f", because it has gone back in time ({loss})" if (loss := self.gossip.rollbacks.loss) else ""
+            reasons["rebuilding"] = f"the node's replicas are incomplete{cause}; {advice}"
         elif self.is_catching_up():
             advice = self._recovery_advice(
                 f"start the members that are down, and check this node's links; {SALVAGE_ADVICE}"
@@ -568,6 +569,7 @@ class Node:
         stats["bad_requests_total"] = self.metrics.bad_requests_total
         stats["damaged_reads_total"] = self.metrics.damaged_reads_total
         stats["fsync_wait_seconds"] = int(self.metrics.fsync_wait_seconds)
+        stats["rolled_back"] = int(self.gossip.rollbacks.loss != "")
         stats["backup_pins"] = len(self._backups.pins)
         if self.clock is not None:
             stats |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}

@@ -373,6 +373,16 @@ class MeasuringEngine(Protocol):
 
 
 @runtime_checkable
+class SyncingEngine(Protocol):
+    """An optional extension of :class:`Engine`, with which peers notice that a node's log has lost records."""
+
+    @property
+    def synced_lsn(self) -> Lsn:
+        """The LSN of the newest batch that survives a power failure, regardless of the durability setting."""
+        ...
+
+
+@runtime_checkable
 class SizedEngine(Protocol):
     """An optional extension of :class:`Engine`, with which a node can predict that a replica will not fit."""
 

@@ -85,6 +85,7 @@ class FileReport:
         holds: A human-readable summary of the contents.
         damage: The corruption that was found.
         notes: Problems that the engine would log and recover from at start-up.
+        last_lsn: For the intact file in which the log ends, the LSN that the engine would recover.
     """
 
     name: str
@@ -94,6 +95,7 @@ class FileReport:
     holds: str
     damage: Sequence[Damage] = ()
     notes: Sequence[str] = ()
+    last_lsn: int | None = None
 
 
 class EngineTools(Protocol):

@@ -134,6 +134,13 @@ class ModeContext:
     """If this member has certainly never run the mode, the epoch of its last topology without the mode, or else 0."""
     is_time_disputed: Callable[[], bool] = lambda: False
     """Returns whether the members' clocks differ by half an hour or more, while this node's time is unconfirmed."""
+    start_id: int = 0
+    """A random number of 63 bits. Unlike ``incarnation``, it differs between two starts from the same disk image."""
+    is_history_confirmed: Callable[[], bool] = lambda: True
+    """Returns whether every other member has confirmed that this node did not start from an outdated disk image.
+
+    Until then, a lost start may already have continued from ``hold_floor``.
+    """
 
     @property
     def is_rebuilding(self) -> bool:

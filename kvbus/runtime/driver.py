@@ -94,7 +94,9 @@ class Driver:
         self._periodic_poll()
 
     def stop(self) -> None:
-        """Stop serving. The driver sends nothing after this call."""
+        """Stop serving. The driver sends nothing after this call, and a second call has no effect."""
+        if self._stopped:
+            return
         self._stopped = True
         for descriptor in (*self._transport.data_descriptors(), *self._transport.control_descriptors()):
             self._loop.remove_reader(descriptor)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import secrets
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from socket import socket
@@ -20,11 +22,12 @@ from kvbus.config.warnings import address_warnings, config_warnings
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import STOP_JOB
 from kvbus.core.topology.document import Document
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, DivergenceError
 from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory
 from kvbus.node.jobs import Job
 from kvbus.node.machine import Node
+from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
@@ -44,8 +47,9 @@ from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.shell_quoting import shell_word
+from kvbus.wire.handshake import Handshake
 
-_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "not_accepted", "read_only")
+_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "not_accepted", "read_only", "restarting", "rolled_back")
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
@@ -80,21 +84,35 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
             f"or create it: mkdir -p {shell_word(config.data_dir)}"
         )
     try:
-        server = Server(config)
-        try:
-            import uvloop
-        except ImportError:
-            return asyncio.run(server.run())
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(server.run())
+        while _serve(config):
+            # The next start would otherwise keep the objects of this one for good.
+            gc.unfreeze()
     except OSError as error:
         # The error of a failed write contains no file name, so report the data directory instead.
         error.filename = error.filename or config.data_dir
         raise
+    return 0
+
+
+def _serve(config: NodeConfig) -> bool:
+    """Start the node, and serve until it stops. Return whether it must be started again."""
+    server = Server(config)
+    try:
+        import uvloop
+    except ImportError:
+        asyncio.run(server.run())
+    else:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(server.run())
+    return not server.is_terminated
 
 
 class Server:
-    """Owns everything around a node's state machine: files, sockets, periodic jobs and signal handlers."""
+    """Owns everything around a node's state machine: files, sockets, periodic jobs and signal handlers.
+
+    Attributes:
+        is_terminated: Whether a stop signal has arrived.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -116,7 +134,10 @@ class Server:
             logger.warning("configuration", reason=warning)
         self._config = self._directory.config
         self._stop = asyncio.Event()
+        self.is_terminated = False
         self._logged_rejection = ""
+        self._positions_thread = ThreadPoolExecutor(1, "positions")
+        self._positions_write: Future[None] | None = None
         self._service_manager = ServiceManager(os.environ)
 
     def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
@@ -131,8 +152,8 @@ class Server:
         check_addresses({"client": listen.client, "peer": listen.peer, "gossip": listen.gossip}, *configurators)
         return listen_http(listen.http)
 
-    async def run(self, open_syncer: Callable[[], SyncThread] = SyncThread) -> int:
-        """Serve until a stop signal arrives, and return the exit status."""
+    async def run(self, open_syncer: Callable[[], SyncThread] = SyncThread) -> None:
+        """Serve until a stop signal arrives, or until the node needs a restart with a higher incarnation."""
         config = self._config
         listen = Addresses(client=config.listen.client, peer=config.listen.peer, gossip=config.listen.gossip)
         # Check the ports first, so that a port conflict is not reported only after a long log recovery.
@@ -147,6 +168,7 @@ class Server:
         )
         self._check_modes(engine)
         directory = self._directory
+        directory.record_start(engine, secrets.randbits(63))
         assembly = assemble(
             config,
             directory.topology,
@@ -164,7 +186,8 @@ class Server:
             for name, every in assembly.step_jobs.items()
         ]
         watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=partial(self._watch_directory, node))
-        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch], self._log_event)
+        save = Job(name="positions", every_seconds=SAVE_SECONDS, run=partial(self._save_positions, assembly.handshake))
+        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch, save], self._log_event)
         driver.on_new_job = lambda name, every: scheduler.add(
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
         )
@@ -190,8 +213,12 @@ class Server:
         self._log_event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
         self._service_manager.notify_ready()
         await self._stop.wait()
-        self._service_manager.notify_stopping()
-        await self._drain(node, driver, transport)
+        if self.is_terminated:
+            self._service_manager.notify_stopping()
+            await self._drain(node, driver, transport)
+        else:
+            # A node that has gone back in time must not vote or acknowledge writes any longer.
+            driver.stop()
         # The HTTP server takes at least 0.1 s to stop. The node keeps rejecting requests meanwhile, because a write
         # that reaches the open client port and gets no reply has an unknown outcome for its client.
         http.stop()
@@ -199,11 +226,11 @@ class Server:
         await _wait_until_idle(node, transport, _LAST_REQUESTS_SECONDS)
         scheduler.stop()
         driver.stop()
+        self._positions_thread.shutdown()
         transport.close()
         worker.close()
         self._close(assembly)
         self._service_manager.close()
-        return 0
 
     def _open_transport(self, assembly: Assembly, listen: Addresses) -> ZmqTransport:
         config, directory, handshake = self._config, self._directory, assembly.handshake
@@ -219,12 +246,23 @@ class Server:
                 me=assembly.node.info.me,
                 topology=directory.topology,
                 handshake=handshake,
-                remember_peers=lambda: directory.remember_peers(handshake),
+                remember_peers=partial(self._remember_peers, handshake),
                 mark_faulty_peers=partial(setattr, assembly.node.links, "faulty_peers"),
             ),
             metrics=self._metrics,
             log=self._log_event,
         )
+
+    def _remember_peers(self, handshake: Handshake) -> None:
+        self._directory.remember_peers(handshake)
+        if self._directory.identity.min_incarnation:
+            self._stop.set()
+
+    def _save_positions(self, handshake: Handshake) -> None:
+        """Save the peers' positions in a thread, so that a slow disk does not delay requests."""
+        file, positions = self._directory.positions_file, handshake.rollbacks.peers
+        if (self._positions_write is None or self._positions_write.done()) and file.is_behind(positions):
+            self._positions_write = self._positions_thread.submit(file.save, dict(positions))
 
     def _check_modes(self, engine: Engine) -> None:
         """Check that each keyspace still has the mode (AP or CP) in which its data was written."""
@@ -245,7 +283,11 @@ class Server:
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop.set)
+            loop.add_signal_handler(number, self._terminate)
+
+    def _terminate(self) -> None:
+        self.is_terminated = True
+        self._stop.set()
 
     async def _drain(self, node: Node, driver: Driver, transport: ZmqTransport) -> None:
         """Finish the requests in flight, up to a time limit. New requests are redirected to other nodes."""
@@ -274,7 +316,10 @@ class Server:
     def _fatal(self, error: BaseException) -> None:
         """Exit immediately. After a failed fsync or a bug, no reply from this process can be trusted."""
         try:
-            logger.critical("fatal", error=repr(error), exc_info=error)
+            if isinstance(error, DivergenceError):
+                logger.critical("fatal", error=self._directory.record_divergence(error))
+            else:
+                logger.critical("fatal", error=repr(error), exc_info=error)
             sys.stderr.close()
         finally:
             os._exit(1)

@@ -35,8 +35,8 @@ class PeerHandshakes:
         if refusal is not None:
             if refusal.has_left:
                 initiator.arrivals.has_left = True
-            if initiator.assembly.handshake.handle_min_incarnation(refusal.min_incarnation):
-                initiator.remember_peers()
+            initiator.assembly.handshake.handle_min_incarnation(refusal.min_incarnation)
+            initiator.save_handshake()
             if refusal.fences:
                 initiator.on_fenced(refusal.reason)
             if refusal.is_foreign:
@@ -57,14 +57,12 @@ class PeerHandshakes:
         return True
 
     def _validate_hello(self, validator: Process, hello: Hello, kind: str) -> Refusal | None:
-        """Let ``validator`` check a peer's hello, and persist the peer's identity if it has changed."""
+        """Let ``validator`` check a peer's hello, and persist the result."""
         handshake = validator.assembly.handshake
-        before = handshake.known_peers.get(hello.name)
-        refusal = handshake.check_hello(hello)
+        refusal = handshake.check_welcome(hello) if kind == "welcome" else handshake.check_hello(hello)
+        validator.save_handshake()
         if refusal is not None:
             self._log_event(validator.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
             if refusal.fences_receiver:
                 validator.on_fenced(refusal.reason)
-        elif handshake.known_peers[hello.name] != before:
-            validator.remember_peers()
         return refusal

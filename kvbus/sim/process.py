@@ -27,12 +27,13 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import STOP_JOB, Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
-from kvbus.errors import ReadOnly, Unsupported
+from kvbus.errors import DivergenceError, ReadOnly, Unsupported
 from kvbus.node.assembly import Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory, Join
 from kvbus.node.flow_control.request_queue import TICK_COST
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.jobs import Job
+from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModePlugin
@@ -63,13 +64,14 @@ class Process:
     """One node of a simulated cluster, across all its restarts.
 
     ``send_peer``, ``send_reply`` and ``publish`` transmit the node's output. ``on_end`` is called when the process
-    exits, and ``on_topology_change`` when its topology changes.
+    exits, and ``on_topology_change`` when its topology changes. ``start_again`` starts a node that restarts by itself.
 
     Attributes:
         peers: The node's outgoing connections to the other members.
         arrivals: The input that is buffered for the next tick.
         disk: The node's disk, which survives restarts.
         ended_at: The virtual time at which the process last exited.
+        lost_power_at: The virtual time of the last power failure.
     """
 
     _tick_cost = TICK_COST
@@ -87,6 +89,7 @@ class Process:
         publish: Callable[[bytes, bytes], object],
         on_end: Callable[[bool], object],
         on_topology_change: Callable[[], object],
+        start_again: Callable[[], object],
         join: Join | None = None,
         find_mode: Callable[[str], ModePlugin] = mode_plugin,
     ) -> None:
@@ -99,11 +102,12 @@ class Process:
         self.topology = topology
         self._timeline, self._rng, self._trace = timeline, rng, trace
         self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish
-        self._on_end, self._on_topology_change = on_end, on_topology_change
+        self._on_end, self._on_topology_change, self._start_again = on_end, on_topology_change, start_again
+        self._start_ids = Random(f"starts {config.name} {timeline.now} {self.clock.monotonic()}")
         self._find_mode, self._join = find_mode, join
         self._run_token: object | None = None
         self.is_paused = False
-        self.ended_at = 0.0
+        self.ended_at, self.lost_power_at = 0.0, -inf
         # Milliseconds that are added to the wall clock when the node starts from a new or restored data directory. Such
         # a node derives its incarnation (the number that distinguishes each start of a node) from that clock.
         self.waited_ms = 0
@@ -158,6 +162,7 @@ class Process:
             {name: keyspace.mode for name, keyspace in keyspaces.items()},
             lambda name: has_keys(self.engine, keyspaces[name], directory.config.partitions),
         )
+        directory.record_start(self.engine, self._start_ids.getrandbits(63))
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self._engine_for_node(), self.metrics,
             paxos_state=directory.paxos_state, save=directory.save_topology, find_mode=self._find_mode,
@@ -188,6 +193,7 @@ class Process:
             self._schedule_job(job, run_token)
         for name, every in self.assembly.step_jobs.items():
             self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), run_token)
+        self._schedule_job(Job(name="positions", every_seconds=SAVE_SECONDS, run=self._save_positions), run_token)
         if config.storage.sync == "interval":
             self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), run_token)
 
@@ -205,7 +211,7 @@ class Process:
         """Crash the process as a power failure does. Any part of its unsynced writes may be lost."""
         if self._run_token is not None:
             self._run_until_crash()
-            self.disk = self.disk.crash(self._rng)
+            self.disk, self.lost_power_at = self.disk.crash(self._rng), self._timeline.now
             self.clock.reboot(self._rng.uniform(*_UPTIME_SECONDS))
             self._exit(notifies_peers=False)
 
@@ -303,9 +309,8 @@ class Process:
 
     def on_welcome(self, needs_rebuild: bool) -> None:
         """Report that a peer has accepted this process. ``needs_rebuild`` is True if its data must be rebuilt."""
-        if self.assembly.handshake.handle_welcome(needs_rebuild):
-            self.remember_peers()
-        self.arrivals.is_rebuilding = self.assembly.handshake.is_rebuilding
+        self.assembly.handshake.handle_welcome(needs_rebuild)
+        self.save_handshake()
 
     def receive_frames(self, peer: NodeIndex, frames: list[bytes]) -> None:
         """Deliver a message from a peer."""
@@ -319,9 +324,29 @@ class Process:
             self.arrivals.receive_requests(routing_id, bodies)
             self._process_input()
 
-    def remember_peers(self) -> None:
-        """Persist the peers that the handshake has seen, as a real node does."""
-        self.directory.remember_peers(self.assembly.handshake)
+    def save_handshake(self) -> None:
+        """Save the handshake's state if it has changed, and begin the rebuild or the restart that it requires."""
+        handshake = self.assembly.handshake
+        if handshake.has_unsaved_state:
+            self.directory.remember_peers(handshake)
+            if handshake.min_incarnation:
+                self._after(0.0, partial(self._between_steps, self._restart))
+        self.arrivals.is_rebuilding = handshake.is_rebuilding
+
+    def _restart(self) -> None:
+        is_stopping = self.node.stopping
+        self._shut_down()
+        if not is_stopping:
+            try:
+                self._start_again()
+            except OSError as error:
+                self._log_event("fatal", {"error": str(error)})
+
+    def _save_positions(self) -> None:
+        """Save the peers' positions. A real node uses a thread, so a stalled disk does not block the event loop."""
+        file, positions = self.directory.positions_file, self.assembly.handshake.rollbacks.peers
+        if file.is_behind(positions) and self.sync_seconds != STALLED_SYNC_SECONDS:
+            file.save(dict(positions))
 
     def _log_event(self, event: str, fields: dict[str, object]) -> None:
         self._trace.log_event(self._timeline.now, self.config.name, event, fields)
@@ -370,6 +395,8 @@ class Process:
                 tick = self._tick()
         except OSError as error:
             self._fail(error)
+        except DivergenceError as error:
+            self._fail(DivergenceError(self.directory.record_divergence(error)))
 
     def _step_node(self, tick: Tick) -> Effects:
         self._group_commit.report(tick)
@@ -459,7 +486,7 @@ class Process:
             self._on_topology_change()
         if out.rebuild_finished:
             self.assembly.handshake.mark_rebuilt()
-            self.remember_peers()
+            self.save_handshake()
         for event, fields in out.traces:
             self._log_event(event, fields)
         if out.wake_at is not None and out.wake_at < self._wake_at:
@@ -542,6 +569,9 @@ class Process:
         if self.is_paused or self._is_busy or (has_requests and self._timeline.now < deadline):
             self._after(_DRAIN_STEP_SECONDS, partial(self._drain, deadline))
             return
+        self._shut_down()
+
+    def _shut_down(self) -> None:
         try:
             self.directory.shut_down(self.assembly)
         except OSError as error:
@@ -558,8 +588,8 @@ class Process:
         if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not was_interrupted:
             self.disk.break_off(steps, self.engine.commit)
 
-    def _fail(self, error: OSError) -> None:
-        """Exit immediately, as a real process does after a failed fsync."""
+    def _fail(self, error: OSError | DivergenceError) -> None:
+        """Exit immediately, as a real process does after a failed fsync or when its data has diverged."""
         self._log_event("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
         self._exit(notifies_peers=True)

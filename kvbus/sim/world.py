@@ -28,6 +28,7 @@ from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin
 from kvbus.sim.client import ClientShell, SimClient
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.handshakes import PeerHandshakes
 from kvbus.sim.network import BadLine, Network
 from kvbus.sim.plain_client import PlainClient
@@ -310,6 +311,27 @@ class World:
         self.log_event(name, "lost power")
         self.processes[name].lose_power()
 
+    def take_image(self, name: str) -> MemoryDisk:
+        """Return an image of a node's whole disk, like a snapshot of its virtual machine.
+
+        Args:
+            name: The node, which may be running or down.
+        """
+        return self.processes[name].disk.kill()
+
+    def roll_back(self, name: str, image: MemoryDisk) -> None:
+        """Kill a node, return its disk to an earlier state, and start it.
+
+        Args:
+            name: The node to roll back.
+            image: A result of :meth:`take_image` for that node. It can be used again.
+        """
+        process = self.processes[name]
+        process.kill()
+        process.disk = image.kill()
+        self.log_event(name, "rolled back")
+        self.start(name)
+
     def stop(self, name: str) -> None:
         """Begin a clean shutdown, as SIGTERM does. A paused node is resumed first.
 
@@ -579,6 +601,7 @@ class World:
             publish=partial(self._publish, me), find_mode=self._find_mode,
             on_end=lambda notifies_peers: self.network.detach(me, notifies_peers=notifies_peers),
             on_topology_change=lambda: self._on_topology_change(process), join=join,
+            start_again=partial(self.start, name),
         )  # fmt: skip
         process.waited_ms = self._waited_ms
         return process

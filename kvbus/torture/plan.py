@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from kvbus.config.data_centres import WITNESS, Sites
 from kvbus.core.faults.partition_spec import parse_directions, parse_partition
@@ -39,7 +39,7 @@ BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets")
 """The workloads that a swarm plan may run in addition to puts and gets."""
-_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "racks")
+_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "racks", "sync")
 _SWARM_FAULTS = (
     "force_remove",
     "add_keyspace",
@@ -47,6 +47,7 @@ _SWARM_FAULTS = (
     "corrupt_table",
     "damage_manifest",
     "lose_log_tail",
+    "roll_back",
     "cancel_leave",
     "raise_replicas",
     "add_scratch",
@@ -57,6 +58,9 @@ _SWARM_FAULTS = (
     "switch",
     "edit_file",
 )
+ROLLBACK_PEERS = ("up", "lagging", "down", "isolated")
+"""The states of the other members while a node is rolled back."""
+SYNC_SETTINGS: tuple[Literal["batch", "interval", "none"], ...] = ("batch", "interval", "none")
 SWITCH_STEPS = ("track", "load", "freeze", "confirm", "barrier", "commit")
 SWITCH_EVENTS = ("none", "die", "stall", "kill", "isolate")
 """The events that disturb a switch of modes when its command reaches one of ``SWITCH_STEPS``."""
@@ -113,6 +117,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "switch": {"step": str, "event": str, "node": str},
     "lose_log_tail": {"node": str, "bytes": int},
     "set_value_size": {"bytes": int},
+    "roll_back": {"node": str, "stopped": bool, "starts": int, "log_only": bool, "peers": str},
     "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
 """The fault kinds and their parameters, apart from the time. Source: PLANS.md."""
@@ -146,10 +151,11 @@ class Plan:
 
     In an overload plan, ``rate`` applies to the light clients, and ``keys`` is the batch size of the heavy clients.
 
-    A swarm plan has six more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    A swarm plan has seven more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
     ``copysets`` selects the placement with few replica sets. ``small_logs`` makes lagging members catch up from the
     Raft archive. ``racks`` is the number of racks that the initial members are in, or 0 if all nodes share one.
+    ``sync`` is the durability setting.
     """
 
     seed: int
@@ -170,6 +176,7 @@ class Plan:
     copysets: bool = False
     small_logs: bool = False
     racks: int = 0
+    sync: Literal["batch", "interval", "none"] = "batch"
 
     def names(self) -> list[str]:
         """Return the names of the initial members, followed by the names of the nodes that may join later."""
@@ -260,6 +267,8 @@ def _validate(plan: Plan) -> None:
         )
     if plan.theme == OVERLOAD and plan.keys > _MAX_BATCH_KEYS:
         raise ConfigError(f'"keys" must be at most {_MAX_BATCH_KEYS} in an overload plan, not {plan.keys}')
+    if plan.sync not in SYNC_SETTINGS:
+        raise ConfigError(f"sync must be one of {', '.join(SYNC_SETTINGS)}, not {plan.sync!r}")
     if plan.partitions not in _PARTITIONS:
         raise ConfigError(f"partitions is {plan.partitions}; it should be a power of two up to {_PARTITIONS[-1]}")
     if plan.raft_groups not in _PARTITIONS:
@@ -285,7 +294,8 @@ def _validate(plan: Plan) -> None:
             if not set(value.split(",") if name == "node" and fault.kind in REMOVALS else [value]) <= set(names):
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
-        for name, known in {**choices, "how": PERMANENT_FAULTS + RECURRING_FAULTS, "remedy": REMEDIES}.items():
+        choices |= {"how": PERMANENT_FAULTS + RECURRING_FAULTS, "remedy": REMEDIES, "peers": ROLLBACK_PEERS}
+        for name, known in choices.items():
             if name in params and params[name] not in known:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
@@ -314,7 +324,7 @@ def _check_swarm(plan: Plan) -> None:
     if failures and (plan.nodes < _MIN_NODES_WITH_SITES or any(each.kind == "fill_with_data" for each in plan.faults)):
         raise ConfigError(f"a liveness plan needs at least {_MIN_NODES_WITH_SITES} nodes and cannot use fill_with_data")
     if plan.theme not in SWARM_THEMES:
-        used = [name for name in _SWARM_FIELDS if getattr(plan, name)]
+        used = [name for name in _SWARM_FIELDS if getattr(plan, name) != _default(name)]
         used += [fault.kind for fault in plan.faults if fault.kind in _SWARM_FAULTS]
         used += ["via" for fault in plan.faults if "via" in fault.params]
         if used:

@@ -16,6 +16,7 @@ GOSSIP_VERSION = 1
 
 _HEAD = Struct("<BBHH8s")
 _HEARTBEAT = Struct("<IQ")
+_REPORT = Struct("<QQ")
 _CHECKSUM = Struct("<I")
 
 
@@ -33,9 +34,10 @@ class DigestCodec:
         count = len(digest.heartbeats)
         body = b"".join(
             [
-                _HEAD.pack(GOSSIP_VERSION, 0, digest.sender, count, self._marks[0]),
+                _HEAD.pack(GOSSIP_VERSION, digest.report is not None, digest.sender, count, self._marks[0]),
                 *(_HEARTBEAT.pack(*heartbeat) for heartbeat in digest.heartbeats),
                 digest.suspected.to_bytes((count + 7) // 8, "little"),
+                b"" if digest.report is None else _REPORT.pack(*digest.report),
             ]
         )
         return body + _CHECKSUM.pack(crc32(body))
@@ -48,11 +50,12 @@ class DigestCodec:
         """
         if len(frame) < _HEAD.size + _CHECKSUM.size:
             raise PeerProtocolError(f"a frame of {len(frame)} bytes is too short for a digest")
-        version, zero, sender, count, mark = _HEAD.unpack_from(frame)
-        if version != GOSSIP_VERSION or zero:
+        version, has_report, sender, count, mark = _HEAD.unpack_from(frame)
+        if version != GOSSIP_VERSION or has_report > 1:
             raise PeerProtocolError(f"a digest of version {version}; this node knows {GOSSIP_VERSION}")
         middle = _HEAD.size + count * _HEARTBEAT.size
-        end = middle + (count + 7) // 8
+        report_at = middle + (count + 7) // 8
+        end = report_at + (_REPORT.size if has_report else 0)
         if len(frame) != end + _CHECKSUM.size:
             raise PeerProtocolError(f"a digest of {count} members cannot have {len(frame)} bytes")
         if crc32(frame[:end]) != _CHECKSUM.unpack_from(frame, end)[0]:
@@ -60,7 +63,8 @@ class DigestCodec:
         if mark not in self._marks:
             raise PeerProtocolError("a digest of another cluster, or of one with other members or keyspaces")
         heartbeats = cast("list[Heartbeat]", list(_HEARTBEAT.iter_unpack(frame[_HEAD.size : middle])))
-        suspected = int.from_bytes(frame[middle:end], "little")
+        suspected = int.from_bytes(frame[middle:report_at], "little")
         if sender >= count or heartbeats[sender] == NO_HEARTBEAT or suspected >> count or suspected >> sender & 1:
             raise PeerProtocolError("a digest names an unknown member or reports its own sender as silent")
-        return Digest(NodeIndex(sender), heartbeats, suspected)
+        report = cast("tuple[int, int]", _REPORT.unpack_from(frame, report_at)) if has_report else None
+        return Digest(NodeIndex(sender), heartbeats, suspected, report)

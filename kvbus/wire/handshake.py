@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import CLUSTER_TIME, FILE_KEYSPACES, how_to_get
 from kvbus.core.topology.file_keyspaces import find_conflict
@@ -67,22 +68,24 @@ class Handshake:
 
     A member whose data directory was emptied or replaced connects with a new id. The member is accepted only with a
     higher incarnation, so that it never reuses a version number. The member is then notified that it must rebuild its
-    data. A restored copy of a data directory is out of date if the member has been started since the copy was made.
-    Peers detect this, because they have seen a later incarnation than the copy has recorded.
+    data. A member that has gone back in time learns this from the position in a peer's hello, and rebuilds its data
+    too. It first restarts with a higher incarnation, unless it already knows that its directory is a copy.
 
     ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send. They
     matter only for peers that do not list their keyspaces.
 
-    The following attributes are persisted.
+    The caller persists the following attributes whenever ``has_unsaved_state`` is set.
 
     Attributes:
         known_peers: The data directory id, highest incarnation and latest features of each peer.
         joined: Whether a peer has ever accepted this node with its current data directory.
         is_rebuilding: Whether this node has been notified that it lost data and has not finished rebuilding.
         rebuilt_in: The incarnation in which this node last finished rebuilding, or 0.
-        min_incarnation: The lowest incarnation that peers require for this node's next start, or 0.
+        min_incarnation: The lowest incarnation that peers require for this node's next start, or 0. If it is set, the
+            caller must restart the node.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
             restored backup even if no directory from the time of the backup remains.
+        rollbacks: This node's history, and the positions of its peers.
     """
 
     def __init__(
@@ -95,7 +98,12 @@ class Handshake:
         is_rebuilding: bool = False,
         topology: Topology | None = None,
         agreements: Callable[[], Sequence[str]] | None = None,
+        rollbacks: RollbackDetector | None = None,
+        is_diverged: bool = False,
     ) -> None:
+        self.rollbacks = rollbacks or RollbackDetector()
+        self.has_unsaved_state = False
+        self._is_diverged = is_diverged
         self._local_hello = local_hello
         self._agreements = agreements or (lambda: [local_hello.agreement])
         self._members = members
@@ -129,6 +137,7 @@ class Handshake:
             epoch=self._epoch,
             former_ids=self.former_ids,
             rebuilt_in=self.rebuilt_in,
+            position=self.rollbacks.position,
         )
 
     @property
@@ -140,13 +149,14 @@ class Handshake:
         for name in [each for each in self.known_peers if self._members.get(each) != self._ids.get(each)]:
             del self.known_peers[name]
             self._replaced.pop(name, None)
+            self.rollbacks.peers.pop(name, None)
             self.features.pop(name, None)
         self._ids = dict(self._members)
 
     def hello_to(self, member: str) -> Hello:
         """Return this node's hello to ``member``."""
-        known = self.known_peers.get(member)
-        hello = replace(self.local_hello, to=member, knows="" if known is None else known.node_id)
+        known, seen = self.known_peers.get(member), self.rollbacks.peers.get(member)
+        hello = replace(self.local_hello, to=member, knows="" if known is None else known.node_id, knows_position=seen)
         limit_bytes = MAX_HELLO_BYTES if FILE_KEYSPACES in self._claimed_features.get(member, ()) else SHORT_HELLO_BYTES
         return hello if len(hello.encode()) <= limit_bytes else replace(hello, cluster_agreement="", keyspaces={})
 
@@ -175,6 +185,11 @@ class Handshake:
                 f"both are named {local.cluster!r}; check the data directories and the member addresses",
                 is_foreign=True,
             )
+        if self._is_diverged:
+            return Refusal(f"the CP data of {local.name} has diverged from the cluster's; see the log of {local.name}")
+        self._check_own_history(hello)
+        if self.min_incarnation:
+            return Refusal(f"{local.name} is restarting with higher version numbers")
         if hello.epoch > self._epoch and not self._is_member(hello.name):
             return Refusal(
                 f"{hello.name} joined in a topology that {local.name} has not received yet; if none of its known "
@@ -203,7 +218,7 @@ class Handshake:
         if known is not None and _has_other_clock(hello, known):
             return Refusal(
                 f"{hello.name} has a new or restored data directory, and its clock is far behind that of an earlier "
-                "start; start it again, and it will continue with higher version numbers",
+                "start; it must restart, and will then continue with higher version numbers",
                 fences=True,
                 min_incarnation=known.incarnation + MAX_INCARNATIONS_AHEAD,
             )
@@ -222,7 +237,8 @@ class Handshake:
             )
         if known is not None and known.incarnation > hello.incarnation:
             return Refusal(
-                f"{hello.name} is an older start of a node that has restarted since; stop the older process",
+                f"{hello.name} has restarted since the start that its data directory records; if two processes run "
+                "under this name, stop the older one",
                 fences=True,
             )
         # Check for a replaced directory, unless the peer has finished a rebuild since this node last saw it start. That
@@ -232,10 +248,44 @@ class Handshake:
             if known.node_id != hello.node_id or not hello.joined or is_old_copy:
                 self._replaced[hello.name] = hello.incarnation
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
+        if replaced:
+            self.rollbacks.peers.pop(hello.name, None)
         self.former_ids = tuple(dict.fromkeys([*self.former_ids, *hello.former_ids, *replaced]))[-_MAX_FORMER_IDS:]
         self.known_peers[hello.name] = KnownPeer(hello.node_id, hello.incarnation, hello.features)
         self.features[hello.name] = hello.features
+        self.has_unsaved_state |= self.known_peers[hello.name] != known
         return None
+
+    def check_welcome(self, hello: Hello) -> Refusal | None:
+        """Check the hello in a WELCOME like any other, and remember the position of an accepted peer.
+
+        Only a WELCOME replaces the remembered start, because it proves that the peer has compared that start with its
+        history. The peer could otherwise erase the evidence of its own rollback.
+        """
+        refusal = self.check_hello(hello)
+        if refusal is None and (position := hello.position) is not None:
+            seen = self.rollbacks.peers.get(hello.name)
+            if seen is None or seen.start_id != position.start_id:
+                self.rollbacks.peers[hello.name], self.has_unsaved_state = position, True
+            self.rollbacks.record_report(position.start_id, position.lsn)
+        return refusal
+
+    def _check_own_history(self, hello: Hello) -> None:
+        """Begin a rebuild if the sender has seen this member with writes that it no longer has."""
+        local, seen = self._local_hello, hello.knows_position
+        if seen is None or local.node_id not in (hello.knows, *hello.former_ids):
+            return
+        if self.rollbacks.check(hello.name, seen):
+            return
+        self._begin_rebuild()
+        if not local.copy_of or seen.incarnation >= local.incarnation:
+            # The lost starts may have used this incarnation and this voter id. The next start gets new ones as a copy.
+            self.copy_of = local.incarnation
+            self.min_incarnation = max(self.min_incarnation, seen.incarnation + 1, local.incarnation + 1)
+
+    def _begin_rebuild(self) -> None:
+        self.is_rebuilding = self.has_unsaved_state = True
+        self.rollbacks.forget_earlier_starts()
 
     def _is_established(self) -> bool:
         """Return whether this node is known to belong to a cluster. A new data directory may still join any."""
@@ -273,31 +323,31 @@ class Handshake:
         node = self._members.get(name)
         return node is not None and (self._topology is None or bool(self._topology.member_mask >> node & 1))
 
-    def handle_welcome(self, must_rebuild: bool) -> bool:
-        """Handle a peer's WELCOME, and return whether the state has changed and must be persisted.
+    def handle_welcome(self, must_rebuild: bool) -> None:
+        """Record that a peer has accepted this node.
 
         ``must_rebuild`` means that, according to the peer, this node's data directory replaces another one.
         """
-        must_rebuild = must_rebuild and self.rebuilt_in != self._local_hello.incarnation
-        is_new = not self.joined or self.copy_of > 0 or (must_rebuild and not self.is_rebuilding)
-        self.joined, self.copy_of, self.is_rebuilding = True, 0, self.is_rebuilding or must_rebuild
-        return is_new
+        if must_rebuild and not self.is_rebuilding and self.rebuilt_in != self._local_hello.incarnation:
+            self._begin_rebuild()
+        self.has_unsaved_state |= not self.joined or self.copy_of > 0
+        self.joined, self.copy_of = True, 0
 
-    def handle_min_incarnation(self, incarnation: int) -> bool:
-        """Record a peer's requirement for the next start, and return whether the state must be persisted."""
+    def handle_min_incarnation(self, incarnation: int) -> None:
+        """Record a peer's requirement for the next start."""
         # A directory that a peer has accepted must not overtake a later start from another directory.
         is_unaccepted = self.copy_of > 0 or not self.joined
-        is_higher = is_unaccepted and incarnation > max(self.min_incarnation, self._local_hello.incarnation)
-        if is_higher:
-            self.min_incarnation = incarnation
-        return is_higher
+        if is_unaccepted and incarnation > max(self.min_incarnation, self._local_hello.incarnation):
+            self.min_incarnation, self.has_unsaved_state = incarnation, True
 
     def mark_rebuilt(self) -> None:
         """Record that the rebuild is complete.
 
         Peers keep requesting a rebuild until this node restarts, so ``rebuilt_in`` is set to ignore those requests.
         """
-        self.is_rebuilding, self.rebuilt_in = False, self._local_hello.incarnation
+        if not self.min_incarnation:
+            self.is_rebuilding, self.rebuilt_in, self.rollbacks.loss = False, self._local_hello.incarnation, ""
+            self.has_unsaved_state = True
 
     def needs_rebuild(self, hello: Hello) -> bool:
         """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""

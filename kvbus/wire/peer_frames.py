@@ -12,6 +12,7 @@ from struct import Struct
 from struct import error as struct_error
 from typing import NamedTuple, cast
 
+from kvbus.cluster.rollback_detector import Position
 from kvbus.core.topology.file_keyspaces import Layouts, is_layouts
 from kvbus.core.types import Epoch
 from kvbus.errors import PeerProtocolError
@@ -113,6 +114,10 @@ class Hello:
     """The digest of the settings in ``agreement`` except the keyspaces, or empty if ``keyspaces`` is omitted."""
     keyspaces: Layouts = field(default_factory=dict[str, str])
     """The layout of each keyspace in the sender's configuration file."""
+    position: Position | None = None
+    """The sender's current start and synced LSN."""
+    knows_position: Position | None = None
+    """The latest position at which the sender has seen the receiver."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -175,7 +180,21 @@ def decode_hello(frame: bytes) -> Hello:
         other_agreements=tuple(cast("list[str]", others)),
         cluster_agreement=texts["cluster_agreement"],
         keyspaces=_keyspaces(fields),
+        position=_position(fields, "position"),
+        knows_position=_position(fields, "knows_position"),
     )
+
+
+def _position(fields: Mapping[str, object], name: str) -> Position | None:
+    match fields.get(name):
+        case None:
+            return None
+        case [int(incarnation), int(start_id), int(lsn)] if all(
+            type(each) is int and 0 <= each < 1 << 64 for each in (incarnation, start_id, lsn)
+        ):
+            return Position(incarnation, start_id, lsn)
+        case _:
+            raise PeerProtocolError(f"hello: {name} must be an array of three unsigned integers")
 
 
 def _keyspaces(fields: Mapping[str, object]) -> Layouts:

@@ -54,6 +54,11 @@ class LoggedEngine(Generic[Log]):
         return self._log.durable_lsn
 
     @property
+    def synced_lsn(self) -> Lsn:
+        """The LSN of the newest batch that survives a power failure, regardless of the durability setting."""
+        return self._log.synced_lsn
+
+    @property
     def recovered_lsn(self) -> Lsn:
         """The LSN of the newest batch that recovery found."""
         return self._log.recovered_lsn

@@ -187,7 +187,7 @@ class Image:
     def run(self, path, damage):
         """Run one case, and return its outcome. An assertion fails if the outcome is not permitted."""
         disk = self.disks[VICTIM].kill()
-        _damage(disk, path, damage)
+        damage_file(disk, path, damage)
         reports = list(verify_directory(disk, TOOLS))
         tables = [name for name in disk.list() if name.startswith("table-")]
         world = self._resume(disk)
@@ -292,7 +292,7 @@ def _records(disk, path):
     return records or [(len(data) * part // 9, len(data) * (part + 1) // 9) for part in range(9)]
 
 
-def _damage(disk, path, damage):
+def damage_file(disk, path, damage):
     file, records = disk.files[path], _records(disk, path)
     if damage == "delete":
         disk.remove(path)

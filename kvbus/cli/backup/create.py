@@ -51,6 +51,9 @@ def backup(
             help="Save what the reachable nodes hold, even without a quorum. The backup may lack acknowledged writes.",
         ),
     ] = None,
+    node: Annotated[
+        str | None, typer.Option("--node", metavar="NAME", help="With --cl one, save only what this member holds.")
+    ] = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -61,6 +64,8 @@ def backup(
     """
     if cl not in (None, "one"):
         raise typer.BadParameter("--cl accepts only one; omit it for a backup that has all acknowledged writes")
+    if node is not None and not (node and cl):
+        raise typer.BadParameter("--node needs a member's name and --cl one, because one member may lack writes")
     import asyncio
 
     from kvbus.backup.catalog import Retention
@@ -77,6 +82,7 @@ def backup(
             keyspaces=ks or (),
             each_group=each_group,
             allows_stale=cl == "one",
+            node=node or "",
         )
         with (
             connected(cluster, DEFAULT_KEYSPACE, "topology") as connection,

@@ -32,6 +32,7 @@ _STAT_MESSAGES = {
     "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
     "cp_unrepairable_groups": "has corrupt CP data, and the other replicas are too far behind to repair it; see "
     '"Corrupt data" in docs/operations/recovery.md',
+    "rolled_back": "has gone back in time, for example to a disk snapshot; it is being rebuilt, and /readyz says why",
     "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
     "cp_learners": "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
     "majority of the other nodes, or once all members are up",

@@ -27,6 +27,7 @@ _REPAIRS = (
     "The node starts with these corrupt tables. It repairs each affected key from the other replicas, if there are "
     "any, when the key is read or written. Only a new data directory removes the tables."
 )
+_REBUILDS = "The node starts with this log. The other replicas, if there are any, then rebuild it."
 _REFUSES = "The node does not start with this damage."
 _ROCKS = "rocks"
 
@@ -87,7 +88,7 @@ def _print_report(report: FileReport) -> None:
 
 
 def _print_sum(reports: list[FileReport]) -> None:
-    from kvbus.node.verification import can_start
+    from kvbus.node.verification import LostRecords, can_start
 
     counts = {state: sum(report.state == state for report in reports) for state in ("ok", "damaged", "leftover")}
     size_bytes = sum(report.size_bytes for report in reports if report.state != "other")
@@ -96,7 +97,9 @@ def _print_sum(reports: list[FileReport]) -> None:
     for line in wrap(f"not engine files: {', '.join(others)}", console().width) if others else ():
         say(line)
     if counts["damaged"]:
-        advice = f"{_REPAIRS if can_start(reports) else _REFUSES} {RECOVERY_ADVICE}"
+        has_lost_records = any(isinstance(each, LostRecords) for report in reports for each in report.damage)
+        outcome = _REFUSES if not can_start(reports) else _REBUILDS if has_lost_records else _REPAIRS
+        advice = f"{outcome} {RECOVERY_ADVICE}"
         say("\n" + "\n".join(wrap(advice, console().width)))
 
 

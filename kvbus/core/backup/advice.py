@@ -8,3 +8,13 @@ RECOVERY_ADVICE = (
     "Keep the data directory. If other nodes have replicas of its data, move it aside and start the node with an empty "
     'data directory. If it has the only replica, restore a backup (see "Corrupt data" in docs/operations/recovery.md).'
 )
+
+
+def divergence_advice(node: str, evidence: str) -> str:
+    """Return the message of a node that holds committed CP writes which the rest of the cluster has lost."""
+    return (
+        f"{node} has CP writes that the other members have lost, probably because one of them was rolled back: "
+        f"{evidence}. Keep its data directory. From its next start on, {node} stays apart from the cluster. While it "
+        f"runs, save its data with: kvbus backup DIRECTORY --cl one --node {node}. Then follow the section "
+        '"Disk and VM snapshots" in docs/operations/recovery.md'
+    )

@@ -62,6 +62,7 @@ FILE_KEYSPACES = "file_keyspaces"
 STORAGE_BACKLOG = "storage_backlog"
 RACK_LEADERS = "rack_leaders"
 STOP_NOTICE = "stop_notice"
+POSITIONS = "positions"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -93,6 +94,7 @@ FEATURES: dict[str, Feature] = {
     FILE_KEYSPACES: Feature(),
     STORAGE_BACKLOG: Feature(),
     STOP_NOTICE: Feature(),
+    POSITIONS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

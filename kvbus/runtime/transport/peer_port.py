@@ -38,7 +38,6 @@ from kvbus.wire.peer_frames import (
     OUTDATED,
     REFUSED,
     WELCOME,
-    Hello,
     decode_hello,
     decode_welcome,
     encode_refusal,
@@ -291,10 +290,9 @@ class PeerPort:
                 self._foreign_peers |= 1 << peer
             elif frame == bytes([OUTDATED]):
                 self._send_offer(link)
-            elif frame[:1] == bytes([MIN_INCARNATION]) and self._handshake.handle_min_incarnation(
-                int.from_bytes(frame[1:5], "little")
-            ):
-                self._remember_peers()
+            elif frame[:1] == bytes([MIN_INCARNATION]):
+                self._handshake.handle_min_incarnation(int.from_bytes(frame[1:5], "little"))
+                self._save_handshake()
 
     def _send_offer(self, link: PeerSocket) -> None:
         try:
@@ -307,7 +305,7 @@ class PeerPort:
         name = self._names[peer]
         try:
             needs_rebuild, hello = decode_welcome(frame)
-            refusal = None if hello is None else self._check_hello(hello)
+            refusal = None if hello is None else self._record_check(self._handshake.check_welcome(hello))
             reason = None if refusal is None else refusal.reason
         except PeerProtocolError as error:
             needs_rebuild, hello, reason = False, None, str(error)
@@ -324,32 +322,30 @@ class PeerPort:
         self._log("link_up", {"peer": name})
         self._on_accepted(name, needs_rebuild)
 
-    def _check_hello(self, hello: Hello) -> Refusal | None:
-        """Return the reason for refusing a peer, or None if the peer is accepted.
-
-        If the identity of an accepted peer has changed, save the new identity.
-        """
-        before = self._handshake.known_peers.get(hello.name)
-        refusal = self._handshake.check_hello(hello)
-        if refusal is None and self._handshake.known_peers[hello.name] != before:
-            self._remember_peers()
+    def _record_check(self, refusal: Refusal | None) -> Refusal | None:
+        """Act on the check of a peer's hello, and return its result ``refusal``."""
+        self._save_handshake()
         if refusal is not None and refusal.fences_receiver:
             self._fences.append(refusal.reason)
         return refusal
+
+    def _save_handshake(self) -> None:
+        """Save the handshake's state if it has changed, and report a rebuild in the next tick."""
+        if self._handshake.has_unsaved_state:
+            self._remember_peers()
+        self.is_rebuilding = self._handshake.is_rebuilding
 
     def _on_accepted(self, name: str, needs_rebuild: bool) -> None:
         """Record that a peer has accepted this node. ``needs_rebuild`` means that this node's data must be rebuilt."""
         self.refusals.pop(name, None)
         self._logged_refusals.pop((name, _THIS_NODE), None)
-        if self._handshake.handle_welcome(needs_rebuild):
-            self._remember_peers()
-        self.is_rebuilding = self._handshake.is_rebuilding
+        self._handshake.handle_welcome(needs_rebuild)
+        self._save_handshake()
 
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
-        self.is_rebuilding = False
         self._handshake.mark_rebuilt()
-        self._remember_peers()
+        self._save_handshake()
 
     def _on_refusal(self, name: str, kind: int, reason: str) -> None:
         self.refusals[name] = reason
@@ -397,7 +393,7 @@ class PeerPort:
         except PeerProtocolError as error:
             self._refuse(routing_id, _UNKNOWN_PEER, Refusal(str(error)))
             return
-        refusal = self._check_hello(hello)
+        refusal = self._record_check(self._handshake.check_hello(hello))
         if refusal is not None:
             name = hello.name if hello.name in self._names else _UNKNOWN_PEER
             self._refuse(routing_id, name, refusal)

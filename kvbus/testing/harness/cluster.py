@@ -37,6 +37,7 @@ _RANDOM_DELAYS_MS = (100, 400, 1500)
 _SETTLE_SECONDS = 1.0
 """The time for which held messages can still arrive after a fault has ended, and clients avoid a failed node."""
 _NO_LOST_REPLIES = "a real cluster cannot lose a reply; run pytest with --kvbus-mode sim"
+_NO_IMAGES = 'only a simulated node has disk images; set mode="sim" in the kvbus marker'
 
 
 class NotConverged(AssertionError):
@@ -392,6 +393,28 @@ class Cluster(ABC):
             self.stop(name)
         self.start(name)
         self.wait_linked()
+
+    def snapshot(self, name: str) -> None:
+        """Take an image of a node's whole disk for :meth:`roll_back`. It replaces an earlier image of that node.
+
+        Args:
+            name: The node, which may be running or down.
+
+        Raises:
+            ConfigError: The cluster is not simulated.
+        """
+        raise ConfigError(_NO_IMAGES)
+
+    def roll_back(self, name: str) -> None:
+        """Kill a node, return its disk to its last :meth:`snapshot`, and start it. Its peers then rebuild it.
+
+        Args:
+            name: The node to roll back. Its peers notice the loss of writes that are at least two seconds old.
+
+        Raises:
+            ConfigError: The cluster is not simulated, or the node has no snapshot.
+        """
+        raise ConfigError(_NO_IMAGES)
 
     def add(self) -> str:
         """Add a node, and wait until rebalancing has finished.

@@ -23,6 +23,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.quorum import mask_of
 from kvbus.errors import ConfigError
 from kvbus.sim.client import ClientShell, SimClient
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
@@ -79,6 +80,7 @@ class SimulatedCluster(Cluster):
         self.key = ""
         self._url_query = f"{SIMULATION}{next(_numbers)}"
         self._lines: dict[LinkDirection, BadLine] = {}
+        self._images: dict[str, MemoryDisk] = {}
         sites = nodes if isinstance(nodes, Sites) else None
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
@@ -163,6 +165,21 @@ class SimulatedCluster(Cluster):
         """Start a node that was killed or stopped."""
         self._check(name)
         self.world.start(name)
+        self._mark_faulty_peers()
+
+    @_exclusive
+    def snapshot(self, name: str) -> None:
+        """Take an image of a node's whole disk. See :meth:`Cluster.snapshot`."""
+        self._check(name)
+        self._images[name] = self.world.take_image(name)
+
+    @_exclusive
+    def roll_back(self, name: str) -> None:
+        """Return a node's disk to its last snapshot, and start the node. See :meth:`Cluster.roll_back`."""
+        self._check(name)
+        if name not in self._images:
+            raise ConfigError(f"{name} has no snapshot; call snapshot({name!r}) first")
+        self.world.roll_back(name, self._images[name])
         self._mark_faulty_peers()
 
     def is_up(self, name: str) -> bool:

@@ -8,7 +8,17 @@ from random import Random
 
 from kvbus.config.data_centres import WITNESS, Sites
 from kvbus.torture.nemesis import Nemesis, rounded
-from kvbus.torture.plan import BOTH_MODES, SWARM, SWITCH_EVENTS, SWITCH_STEPS, WORKLOADS, Fault, Plan
+from kvbus.torture.plan import (
+    BOTH_MODES,
+    ROLLBACK_PEERS,
+    SWARM,
+    SWITCH_EVENTS,
+    SWITCH_STEPS,
+    SYNC_SETTINGS,
+    WORKLOADS,
+    Fault,
+    Plan,
+)
 
 _SIZES = (1, 2, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 10)
 _DENSITIES = (0.15, 0.25, 0.4)
@@ -71,6 +81,13 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     if rng.random() < 1 / 6:
         faults += SwarmNemesis(rng, plan).damaged_manifests()
     faults += SwarmNemesis(racks_rng, plan).machines() if plan.racks else ()
+    rng = Random(f"rollbacks {seed}")
+    if rng.random() < 1 / 3:
+        faults += SwarmNemesis(rng, plan).rollbacks()
+    rng = Random(f"durability {seed}")
+    if rng.random() < 1 / 8:
+        plan = replace(plan, sync=rng.choice(SYNC_SETTINGS[1:]))
+        faults += [] if "power_failures" in features else SwarmNemesis(rng, plan).power_failures()
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
@@ -249,6 +266,18 @@ class SwarmNemesis(Nemesis):
         for at in self._some_instants(2):
             params = {"node": self._rng.choice(self._names), "bytes": self._rng.choice((1, 40, 300, 6000))}
             yield Fault(at, "lose_log_tail", params)
+
+    def rollbacks(self) -> Iterator[Fault]:
+        """Take nodes back to a disk image, or take back only their logs. The image precedes up to three starts."""
+        rng = self._rng
+        for at in self._instants(0.0, self._end / 2, rng.randint(1, 2)):
+            log_only = rng.random() < 0.25
+            params = {
+                "node": rng.choice(self._initial_members), "stopped": not log_only and rng.random() < 0.5,
+                "starts": 0 if log_only else rng.choice((0, 0, 0, 1, 2, 3)), "log_only": log_only,
+                "peers": rng.choice(ROLLBACK_PEERS),
+            }  # fmt: skip
+            yield Fault(at, "roll_back", params)
 
     def damaged_manifests(self) -> Iterator[Fault]:
         """Damage the end of a manifest, often just after a rebuild, when its last edits are those of sorted loads."""

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from math import inf
 
 from kvbus.sim.world import World
+from kvbus.testing.verdict import Verdict
 from kvbus.torture.fault_injector import FaultInjector
 
 _REPAIR_SECONDS = 6.0
@@ -34,10 +35,19 @@ class Losses:
         # Maps each member to whether its latest /readyz result reported missing data. This is needed because a new
         # member of a Raft group may still lack data after rebalancing has finished.
         self._lacks_data: dict[str, bool] = {}
+        # The nodes that have ever lost data, and the evidence of those that were rebuilt although they have not.
+        self._has_lost: set[str] = set()
+        self._false_alarms: dict[str, str] = {}
         self.weak_writes_after = self.ap_writes_after = self.ap_deletes_after = -inf
 
     def poll(self) -> None:
         """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
+        for name, process in self._world.processes.items():
+            if process.config.storage.sync != "batch":
+                self.ap_writes_after = max(self.ap_writes_after, process.lost_power_at)
+                self.weak_writes_after = max(self.weak_writes_after, process.lost_power_at)
+            if process.is_up and process.assembly.handshake.is_rebuilding and name not in self._has_lost:
+                self._false_alarms[name] = process.assembly.handshake.rollbacks.loss or "a peer asked for it"
         for name in self._world.members():
             process = self._world.processes.get(name)
             if self._injector.is_undisturbed(name):
@@ -50,6 +60,12 @@ class Losses:
                 is_behind = bool(process.node.topology.witnesses) and process.node.is_catching_up()
                 self._lacks_data[name] = process.node.lacks_data() or is_behind
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
+
+    def verdict(self) -> Verdict:
+        """Check that no node was rebuilt without a loss."""
+        alarms = [f"{name} was rebuilt without a loss: {evidence}" for name, evidence in self._false_alarms.items()]
+        reason = alarms[0] if alarms else "only nodes that had lost data were rebuilt"
+        return Verdict(checker="rebuilds", ok=not alarms, reason=reason, judged=len(self._world.processes))
 
     def is_pending(self, name: str) -> bool:
         """Return whether the node has lost data and has not been rebuilt yet."""
@@ -71,6 +87,7 @@ class Losses:
 
     def add(self, name: str, is_repaired: Callable[[], bool]) -> None:
         """Record that the node has lost data. The loss stays pending until ``is_repaired`` returns True."""
+        self._has_lost.add(name)
         earlier = self._pending.get(name, lambda: True)
         self._pending[name] = lambda: earlier() and is_repaired()
         self.weak_writes_after = self._world.timeline.now

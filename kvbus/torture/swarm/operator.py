@@ -28,6 +28,7 @@ from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.clocks import WrongClocks
 from kvbus.torture.swarm.config_files import edit_file
 from kvbus.torture.swarm.losses import Losses
+from kvbus.torture.swarm.rollbacks import Rollback, newest_segment
 
 _POLL_SECONDS = 0.1
 _RESTART_SECONDS = 1.0
@@ -108,6 +109,9 @@ class Operator:
             self._defer(partial(self._damage_manifest, name, cast("int", params["bytes"]), params["truncates"] is True))
         elif kind == "lose_log_tail":
             self._defer(partial(self._begin_truncation, name, cast("int", params["bytes"])))
+        elif kind == "roll_back":
+            rollback = Rollback(self._world, self.injector, self.losses, params, self._can_restart, self._start_damaged)
+            self._defer(partial(next, rollback.steps(), True))
         elif name not in self._truncating:
             self.injector.apply(fault)
 
@@ -144,13 +148,16 @@ class Operator:
         self._install(name, None)
 
     def restart_all(self) -> None:
-        """Cut the power of every member and start them again."""
+        """Crash every member and start them again. The crash is a power failure if that may lose no write."""
         for name in self._world.members():
-            self._world.lose_power(name)
+            (self._world.lose_power if self._plan.sync == "batch" else self._world.kill)(name)
         self._reconcile_processes()
 
     def _is_managed(self, name: str) -> bool:
         return name in self._world.members() and name in self._world.processes and name not in self._joining
+
+    def _can_restart(self, name: str) -> bool:
+        return self._is_managed(name) and name not in self._truncating
 
     def _defer(self, attempt: Callable[[], bool]) -> None:
         self.losses.poll()
@@ -178,9 +185,6 @@ class Operator:
                 name, process.topology.state.current_members()
             ):
                 self._install(name, None)
-            elif process.assembly.handshake.min_incarnation:
-                # The peers' refusal asks for another start.
-                world.kill(name)
 
     def _stop_former_member(self, name: str) -> None:
         process = self._world.processes[name]
@@ -394,8 +398,13 @@ class Operator:
         return True
 
     def _start_damaged(self, name: str) -> None:
-        """Start a node. It gets an empty directory if ``kvbus verify`` says that it cannot start with its own."""
-        if can_start(list(verify_directory(self._world.processes[name].disk, engine_tools("lsm")))):
+        """Start a node. It gets an empty directory if ``kvbus verify`` says that it cannot start with its own.
+
+        So does a node whose manifest has lost an edit, and names a table that the engine had begun to remove.
+        """
+        reports = list(verify_directory(self._world.processes[name].disk, engine_tools("lsm")))
+        has_lost_table = name not in self.injector.corrupted and any(r.kind == "table" and r.damage for r in reports)
+        if can_start(reports) and not has_lost_table:
             self.injector.apply(Fault(0.0, "start", {"node": name}))
         else:
             self._world.log_event(name, "damaged directory replaced")
@@ -421,10 +430,10 @@ class Operator:
         if self._is_managed(name):
             if not losses.can_lose(name) or not losses.have_caught_up(killed_at, without=name):
                 return False
-            files = world.processes[name].disk.files
-            # Ignore the newest segment if it is preallocated and still empty, and ignore the zeros that pad a segment.
-            for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
-                files[path].shorten(max(_LOG_HEADER_BYTES, len(files[path].data.rstrip(b"\0")) - size_bytes))
+            disk = world.processes[name].disk
+            if path := newest_segment(disk):
+                # The zeros that pad a segment do not count.
+                disk.files[path].shorten(max(_LOG_HEADER_BYTES, len(disk.files[path].data.rstrip(b"\0")) - size_bytes))
             world.log_event(name, "log truncated")
             losses.add(name, partial(self._has_recovered_tail, name, world.timeline.now))
             losses.ap_deletes_after = world.timeline.now

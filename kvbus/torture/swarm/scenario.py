@@ -252,6 +252,7 @@ class SwarmScenario:
         reason = self._recovery_failure or "rebalancing finished and every member became ready"
         verdicts = [
             invariants.started(self._world, operator.injector),
+            operator.losses.verdict(),
             Verdict(checker="recovered", ok=not self._recovery_failure, reason=reason, judged=1),
             self._check_keyspace_modes(),
         ]

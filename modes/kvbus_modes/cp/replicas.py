@@ -155,6 +155,7 @@ class Replicas:
             incarnation=self._incarnation,
             move_epoch=move_epoch,
             delays=self._links.delays,
+            connected=self._links.reachable,
         )
         if self.engine.applied_lsn > self.engine.durable_lsn:
             # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.

@@ -6,6 +6,7 @@ Source: FORMATS.md, "Recovery".
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Folder, ReadFile
@@ -80,7 +81,8 @@ class LogVerifier:
                     scan.damage.append(Damage(scan.end, BEHIND_TABLES))
             return Findings(_summary(scan), in_order(scan.damage), scan.notes)
 
-        return checked(self._folder, segment_name(number), _KIND, check)
+        report = checked(self._folder, segment_name(number), _KIND, check)
+        return replace(report, last_lsn=self._previous[1]) if is_last and self._previous else report
 
     def _check_header(self, scan: SegmentScan, previous: tuple[int, int] | None) -> None:
         header = scan.header

@@ -65,7 +65,7 @@ def test_unfinished_rebuild_persists_across_restarts() -> None:
     assert not world.processes["n1"].node.stats()["ap_filling"]
 
 
-def test_superseded_data_directory_is_rejected_and_the_error_names_the_fix() -> None:
+def test_superseded_data_directory_is_rebuilt() -> None:
     world = flushed(3)
     own = emptied(world, "n1")
     world.timeline.run(5)
@@ -73,8 +73,9 @@ def test_superseded_data_directory_is_rejected_and_the_error_names_the_fix() -> 
     world.processes["n1"].disk = own
     world.start("n1")
     world.timeline.run(5)
-    with world.client("n1", deadline_ms=500) as client, pytest.raises(ShuttingDown, match="start it with an empty one"):
-        client.get(KEYS[0])
+    assert world.processes["n1"].node.is_ready()
+    assert world.processes["n1"].assembly.handshake.rebuilt_in
+    assert world.digests("default")["n1"] == world.digests("default")["n2"]
 
 
 def test_rebuilt_node_does_not_rebuild_again_after_reconnecting() -> None:

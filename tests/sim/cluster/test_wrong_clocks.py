@@ -281,9 +281,6 @@ def test_directory_that_was_created_with_a_future_clock_can_be_replaced():
         jump(world, "n1", by_ms)
         world.start("n1")
         world.timeline.run(20)
-    assert "start it again, and" in process.node.unready_reasons()["not_accepted"]
-    restart(world, "n1")
-    world.timeline.run(20)
     assert process.node.is_ready()
     assert process.directory.identity.incarnation > earlier
     assert world.digests("default")["n1"] == world.digests("default")["n2"]

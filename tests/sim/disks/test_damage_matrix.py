@@ -1,7 +1,8 @@
-"""No damage to a file of a data directory loses data silently. This file runs nightly."""
+"""No damage to a file of a data directory, and no rollback, loses data silently. This file runs nightly."""
 
 import pytest
 
+from tests.sim import rollback_matrix
 from tests.sim.damage_matrix import DIRECTORIES, Image, failures
 
 
@@ -9,3 +10,8 @@ from tests.sim.damage_matrix import DIRECTORIES, Image, failures
 def test_node_serves_everything_is_repaired_or_refuses_to_start(directory):
     image = Image(directory)
     assert failures(image, image.cases()) == {}
+
+
+@pytest.mark.parametrize("case", rollback_matrix.CASES, ids=str)
+def test_node_that_has_gone_back_loses_no_write(case):
+    rollback_matrix.run(case)

@@ -170,6 +170,7 @@ def test_restarted_follower_catches_up_although_the_log_is_trimmed(
     replica.engine.raft_log.apply(GROUP, 8, [], [])
     replica.engine.raft_log.trim(GROUP, 8, 1)
     replica.commit()
+    replica.group.log.reload()
     term = replica.leader_state()
     replica.group.reconnected(NodeIndex(1), replica.out)
     asked = only(replica._sent())

@@ -36,7 +36,7 @@ def test_a_member_is_accepted_and_remembered() -> None:
     [({"version": PEER_PROTOCOL_VERSION + 1}, "upgrade"), ({"agreement": "b"}, "equal on all nodes"),
      ({"cluster": "d"}, "[cluster] name"), ({"name": "n3"}, "initial_members"),
      ({"name": "n1"}, "initial_members"), ({"to": "n3"}, "this is n1, not n3"),
-     ({"node_id": "id9"}, "data directory since"), ({"incarnation": 4}, "stop the older process")],
+     ({"node_id": "id9"}, "data directory since"), ({"incarnation": 4}, "stop the older one")],
 )  # fmt: skip
 def test_rejection_names_the_fix_and_records_nothing(change: dict[str, object], reason: str) -> None:
     shake = handshake(n2=KnownPeer("id2", 5))
@@ -96,7 +96,13 @@ def test_unknown_member_is_new_but_must_rebuild_if_killed_before_joining() -> No
 
 def test_each_peer_verdict_on_the_local_directory_is_reported_once() -> None:
     shake = Handshake(OWN, MEMBERS, {}, joined=False)
-    assert [shake.handle_welcome(must_rebuild) for must_rebuild in (False, False, True, True, False)] == [
+
+    def needs_save(must_rebuild):
+        shake.has_unsaved_state = False
+        shake.handle_welcome(must_rebuild)
+        return shake.has_unsaved_state
+
+    assert [needs_save(must_rebuild) for must_rebuild in (False, False, True, True, False)] == [
         True,
         False,
         True,
@@ -139,6 +145,8 @@ def test_a_field_of_another_type_is_rejected(name: str, value: object) -> None:
         value = 1
     if name in ("former_ids", "features", "other_agreements") and value == []:
         value = [1]
+    if name in ("position", "knows_position") and value is None:
+        value = [1, 2, -3]
     with pytest.raises(PeerProtocolError, match=name):
         decode_hello(bytes([HELLO]) + dumps({**_fields(PEER), name: value}))
 

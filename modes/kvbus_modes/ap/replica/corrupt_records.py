@@ -267,7 +267,7 @@ class CorruptionRepairer:
         except (ReadOnly, ValueError):
             self._finish(repair, False, now, out)
             return
-        if any(map(self._epoch_lease.continues, records)):
+        if self._epoch_lease.saved_floor is not None or any(map(self._epoch_lease.continues, records)):
             # The corrupt record may have been the only copy of versions that this node issued. End the lease, which
             # makes later writes use a new version epoch, so that the identifiers of those versions are not issued
             # again.

@@ -19,6 +19,7 @@ from kvbus_modes.ap.versions.version_vectors import own_entry_at
 
 def note_removed(lease: EpochLease, records: Iterable[bytes]) -> None:
     """Note in ``lease`` that ``records`` are being purged from the local replica."""
+    lease.saved_floor = None
     if not lease.purge_marker and any(_continues(lease, record) for record in records):
         mark = _mark(lease.next_epoch)
         if _mark(lease.floor) == mark:
@@ -43,8 +44,8 @@ def note_stored(lease: EpochLease, records: Sequence[bytes], current: Sequence[b
 
 
 def _mark(epoch: int) -> bytes:
-    """Return the high four bytes of a version epoch. They identify the run of the node that issued it."""
-    return epoch.to_bytes(8, "little")[4:]
+    """Return the high three bytes of a version epoch, which all epochs of one run of the node share."""
+    return epoch.to_bytes(8, "little")[5:]
 
 
 def _continues(lease: EpochLease, record: bytes) -> bool:

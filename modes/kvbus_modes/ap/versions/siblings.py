@@ -93,7 +93,7 @@ class EpochLease:
     epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
     """
 
-    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "purge_marker", "server")
+    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "purge_marker", "saved_floor", "server")
 
     def __init__(self, server: int, next_epoch: int, last_epoch: int) -> None:
         self.server = server
@@ -101,6 +101,8 @@ class EpochLease:
         self.last_epoch = last_epoch
         # Epochs from floor up to next_epoch (exclusive) were issued in this lease.
         self.floor = next_epoch
+        # The floor of the lease before a clean shutdown, while this lease may still become a continuation of it.
+        self.saved_floor: int | None = None
         # Non-empty once records with epochs of this lease have been purged. See ``removals``.
         self.purge_marker = b""
 
@@ -124,7 +126,7 @@ class EpochLease:
         This is required after an unclean start, a failed log append, or a quarantine or repair of the store, and when
         the node gains or drops a partition.
         """
-        self.floor, self.purge_marker = self.next_epoch, b""
+        self.floor, self.saved_floor, self.purge_marker = self.next_epoch, None, b""
 
     def check_invariants(self) -> None:
         """Assert that the lease covers only epochs that have been issued, and has stayed within its block."""

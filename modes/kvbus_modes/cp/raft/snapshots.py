@@ -335,6 +335,7 @@ class Snapshots:
 
         Raises:
             PeerProtocolError: The part is malformed or contains keys of another group.
+            DivergenceError: The snapshot contradicts the committed entries of this replica.
         """
         group = self._groups.get(group_id)
         position, last_term, is_last, page = read_part(payload)
@@ -343,6 +344,7 @@ class Snapshots:
             self._store.read_page(group_id, page)
         if group is None or position.term != group.log.term or group.leader != peer:
             return
+        group.log.check_leader_entry(position.last_index, last_term, group.commit_index)
         if _covers_snapshot(group, position, last_term):
             self._acknowledge_snapshot(group, peer, position, output)
             return

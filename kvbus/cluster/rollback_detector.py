@@ -1,0 +1,90 @@
+"""Rollback detection: a node learns from its peers that its data directory has gone back in time.
+
+Every file of a disk image is valid, so a node cannot recognize the image by itself. Each start of a node therefore has
+a random id, and each peer remembers the latest *position* that it has seen: a start, and the log sequence number (LSN)
+that the node had synced. A peer's hello returns that position, and the node looks for it in its own history.
+
+Source: PEER_PROTOCOL.md, "Rollbacks".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+MAX_STARTS = 32
+"""The number of starts in a node's history."""
+
+
+class Position(NamedTuple):
+    """A point in the life of a data directory: a start of its node, and an LSN that was synced during that start."""
+
+    incarnation: int
+    start_id: int
+    lsn: int
+
+
+class RollbackDetector:
+    """This node's history, and the positions at which it last saw its peers.
+
+    Args:
+        starts: The node's latest starts with the LSNs that they recovered. The last one is this process.
+        peers: The stored position of each peer, by name.
+        synced_lsn: Returns the newest LSN that survives a power failure.
+        loss: The evidence of a loss whose rebuild has not finished.
+
+    Attributes:
+        starts: The history. It begins again with each rebuild, because the rebuild repairs all earlier losses.
+        loss: A description of the writes that this node has lost, or empty once the node is rebuilt.
+    """
+
+    def __init__(
+        self,
+        starts: Sequence[Position] = (),
+        peers: Mapping[str, Position] | None = None,
+        synced_lsn: Callable[[], int] = int,
+        loss: str = "",
+    ) -> None:
+        self.starts = tuple(starts)
+        self.peers = dict(peers or {})
+        self.loss = loss
+        self._synced_lsn = synced_lsn
+        # The peers whose latest position of this node is in the history.
+        self._confirmed_by: set[str] = set()
+
+    @property
+    def position(self) -> Position | None:
+        """This node's current position, or None if it keeps no history."""
+        return self.starts[-1]._replace(lsn=self._synced_lsn()) if self.starts else None
+
+    def check(self, peer: str, seen: Position) -> bool:
+        """Return whether this node still has everything that it had when ``peer`` saw it. If not, set ``loss``."""
+        if loss := self._find_loss(seen):
+            self.loss = f"{peer} has seen {loss}"
+        else:
+            self._confirmed_by.add(peer)
+        return not loss
+
+    def _find_loss(self, seen: Position) -> str:
+        if not self.starts or seen.incarnation < self.starts[0].incarnation:
+            return ""
+        if all(start.start_id != seen.start_id for start in self.starts):
+            return "a start of this node that its data directory does not record"
+        # A log that was too short at any later start has lost records, even if new writes have made it longer again.
+        later = [start.lsn for start in self.starts if start.incarnation > seen.incarnation]
+        lsn = min([self._synced_lsn(), *later])
+        return f"this node at LSN {seen.lsn}, but its log has gone back to LSN {lsn}" if lsn < seen.lsn else ""
+
+    def is_confirmed_by(self, peers: Iterable[str]) -> bool:
+        """Return whether all these peers have confirmed the history since this process started."""
+        return self._confirmed_by.issuperset(peers)
+
+    def forget_earlier_starts(self) -> None:
+        """Begin the history again with this process. Call this when a rebuild begins."""
+        self.starts = self.starts[-1:]
+
+    def record_report(self, start_id: int, lsn: int) -> None:
+        """Advance the position of the peer that runs the start ``start_id``. Ignore a report of any other start."""
+        for name, position in self.peers.items():
+            if position.start_id == start_id and position.lsn < lsn:
+                self.peers[name] = position._replace(lsn=lsn)

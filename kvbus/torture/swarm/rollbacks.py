@@ -1,0 +1,181 @@
+"""The fault that takes a node back in time: its whole disk returns to an image, or its log loses its end.
+
+The fault waits until the cluster promises to notice it. Either every other member has seen the lost writes, or the node
+meets such a member as soon as it starts. One further member may lag behind, and all others may be out of reach.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from random import Random
+from typing import NamedTuple, cast
+
+from kvbus.core.types import NodeIndex
+from kvbus.node.peer_positions import SAVE_SECONDS
+from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.process import Process
+from kvbus.sim.world import World
+from kvbus.torture.fault_injector import FaultInjector
+from kvbus.torture.plan import Fault
+from kvbus.torture.swarm.losses import Losses
+
+_RUN_SECONDS = 0.7
+"""How long the node runs between two of the starts that it will forget."""
+_APART_SECONDS = 3.5
+"""How long the node is isolated, or one peer is down. An isolated node serves requests after 2 s."""
+
+Steps = Iterator[bool]
+"""A procedure that yields False whenever it waits for virtual time to pass."""
+
+
+class _Image(NamedTuple):
+    """A disk image, with the starts and an upper bound of the LSN that it records, and the members that it knows."""
+
+    disk: MemoryDisk
+    start_ids: list[int]
+    lsn: int
+    members: list[NodeIndex]
+
+
+class Rollback:
+    """One ``roll_back`` fault.
+
+    Args:
+        is_managed: Returns whether a name belongs to a member that the operator may stop and start.
+        start_damaged: Starts a node, with an empty data directory if its own cannot be opened.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        injector: FaultInjector,
+        losses: Losses,
+        params: Mapping[str, object],
+        is_managed: Callable[[str], bool],
+        start_damaged: Callable[[str], None],
+    ) -> None:
+        self._world, self._injector, self._losses, self._params = world, injector, losses, params
+        self._is_managed, self._start_damaged = is_managed, start_damaged
+        self._name = str(params["node"])
+        self._process = world.processes[self._name]
+        self._rng = Random(f"rollback {self._name} {world.timeline.now}")
+
+    def steps(self) -> Steps:
+        """Take the image, let the node move on, and restore the image. Stop early if the node leaves the cluster."""
+        for is_done in self._steps():
+            yield is_done
+            if not self._is_managed(self._name) or self._world.processes[self._name] is not self._process:
+                return
+
+    def _steps(self) -> Steps:
+        name, params = self._name, self._params
+        while not (self._process.is_up and self._losses.can_lose(name) and not self._losses.is_pending(name)):
+            yield False
+        if params["stopped"]:
+            yield from self._stop()
+        image = self._take_image()
+        self._apply("start", name)
+        others = self._others()
+        absent = self._rng.choice(others) if len(others) > 1 else name
+        if params["peers"] == "lagging" and absent != name:
+            self._apply("kill", absent)
+        for _ in range(cast("int", params["starts"])):
+            yield from self._sleep(_RUN_SECONDS)
+            yield from self._stop()
+            self._apply("start", name)
+        informed: list[str] = []
+        while not self._is_noticed(image, informed):
+            # A peer that crashes remembers only the positions that it has saved.
+            informed = self._informed_peers(image)
+            yield from self._sleep(SAVE_SECONDS)
+        is_known_to_all = set(informed) == set(self._others())
+        if is_known_to_all and params["peers"] == "isolated":
+            self._injector.apply(Fault(0.0, "partition", {"sides": name}))
+        elif is_known_to_all and params["peers"] == "down":
+            self._apply("kill", absent)
+        self._restore(image)
+        if params["peers"] in ("isolated", "down"):
+            yield from self._sleep(_APART_SECONDS)
+            self._injector.apply(Fault(0.0, "heal"))
+        self._apply("start", absent)
+
+    def _take_image(self) -> _Image:
+        process = self._process
+        disk = process.disk.crash(self._rng) if process.is_up else process.disk.kill()
+        start_ids = [start.start_id for start in process.directory.identity.starts]
+        return _Image(disk, start_ids, process.engine.applied_lsn, process.topology.state.current_members())
+
+    def _informed_peers(self, image: _Image) -> list[str]:
+        """Return the members that have seen the node beyond ``image``."""
+        peers = [(name, self._world.processes[name]) for name in self._others()]
+        seen = {name: each.assembly.handshake.rollbacks.peers.get(self._name) for name, each in peers if each.is_up}
+        return [
+            name
+            for name, position in seen.items()
+            if position and (position.start_id not in image.start_ids or position.lsn > image.lsn)
+            if position.lsn > image.lsn or not self._params["log_only"]
+        ]
+
+    def _is_noticed(self, image: _Image, informed: list[str]) -> bool:
+        """Return whether the cluster must notice and survive the rollback, given the peers that were ``informed``."""
+        name, others = self._name, self._others()
+        if not self._losses.can_lose(name) or self._losses.is_pending(name):
+            return False
+        if not any(self._world.topology.index[other] in image.members for other in others):
+            return False
+        informed[:] = [peer for peer in self._informed_peers(image) if peer in informed]
+        return set(informed) == set(others) or any(self._injector.is_undisturbed(peer) for peer in informed)
+
+    def _restore(self, image: _Image) -> None:
+        world, process = self._world, self._process
+        highest_incarnation = process.directory.identity.incarnation
+        world.kill(self._name)
+        self._injector.repair_machine(self._name)
+        if not (self._params["log_only"] and _cut_log(process.disk, image.disk)):
+            image.disk.size_bytes = process.disk.size_bytes
+            process.disk = image.disk
+        world.log_event(self._name, "rolled back")
+        self._losses.add(self._name, partial(self._is_rebuilt, highest_incarnation))
+        self._losses.ap_deletes_after = world.timeline.now
+        self._start_damaged(self._name)
+
+    def _is_rebuilt(self, highest_incarnation: int) -> bool:
+        world = self._world
+        if not world.topology.member_mask >> self._process.index & 1:
+            return not world.is_rebalancing()
+        process: Process = world.processes[self._name]
+        if not (self._is_managed(self._name) and process.is_up and process.node.is_ready()):
+            return False
+        return process.assembly.handshake.rebuilt_in > highest_incarnation
+
+    def _others(self) -> list[str]:
+        return [name for name in self._world.members() if name != self._name and self._is_managed(name)]
+
+    def _apply(self, kind: str, name: str) -> None:
+        if self._is_managed(name):
+            self._injector.apply(Fault(0.0, kind, {"node": name}))
+
+    def _stop(self) -> Steps:
+        self._apply("stop", self._name)
+        while self._process.is_up and self._process.node.stopping:
+            yield False
+
+    def _sleep(self, seconds: float) -> Steps:
+        end = self._world.timeline.now + seconds
+        while self._world.timeline.now < end:
+            yield False
+
+
+def _cut_log(disk: MemoryDisk, image: MemoryDisk) -> bool:
+    """Remove the log records that ``image`` lacks. Return False if they are not all in the newest segment."""
+    path = newest_segment(disk)
+    if path is None or path != newest_segment(image):
+        return False
+    disk.files[path].shorten(len(image.files[path].data.rstrip(b"\0")))
+    return True
+
+
+def newest_segment(disk: MemoryDisk) -> str | None:
+    """Return the path of the last log segment that is not merely preallocated."""
+    return max((path for path, file in disk.files.items() if path.startswith("log-0") and any(file.data)), default=None)
