@@ -401,7 +401,8 @@ class Links:
         rank = 0 if self.responsive(now) >> node & 1 else Impairment.SILENT
         if self._impaired >> node & 1:
             rank += sum(impairment for impairment, peers in self.marked.items() if peers >> node & 1)
-        return rank & ~need.value
+        ignored: int = need.value
+        return rank & ~ignored
 
     def ranked(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:
         """Return the reachable ones of ``nodes``, with the best first. Nodes of equal rank keep their order."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -236,3 +236,12 @@ def next_period(now: float, seconds: float) -> float:
     Timers with the same period then fire together, so an idle node wakes up once for all of them.
     """
     return (round(now / seconds) + 1) * seconds
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Job:
+    """A function that is called every ``every_seconds`` seconds, between two steps of its node."""
+
+    name: str
+    every_seconds: float
+    run: Callable[[], object]

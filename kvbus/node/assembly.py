@@ -25,6 +25,7 @@ from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
+from kvbus.core.tick import Job
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import (
     FEATURES,
@@ -42,7 +43,6 @@ from kvbus.node.admin import NodeInfo
 from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.node.flow_control.storage_backlog import BACKLOG
 from kvbus.node.identity import NodeIdentity
-from kvbus.node.jobs import Job
 from kvbus.node.machine import ClusterProtocols, ModeTable, Node
 from kvbus.node.mode_registry import ModeRegistry
 from kvbus.node.watch.handler import WatchHandler

@@ -23,7 +23,8 @@ class LinkReports:
         self._topology, self._links = topology, links
         self._waiters: dict[bytes, Call] = {}
         # The masks of the members in each of the ``_LISTS``, and the number of former members.
-        self._state, self._changes = (0, 0, 0, 0, 0), 0
+        self._state: tuple[int, ...] = (0, 0, 0, 0, 0)
+        self._changes = 0
 
     def wait(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         """Handle an ``await_links`` request."""

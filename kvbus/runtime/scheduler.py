@@ -15,7 +15,7 @@ from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_SUBMITTED  # type: ign
 from apscheduler.schedulers.asyncio import AsyncIOScheduler  # type: ignore[import-untyped]
 from apscheduler.triggers.base import BaseTrigger  # type: ignore[import-untyped]
 
-from kvbus.node.jobs import Job
+from kvbus.core.tick import Job
 
 
 class MonotonicTimeZone(tzinfo):

@@ -20,12 +20,11 @@ import structlog
 from kvbus.config.loader import NodeConfig
 from kvbus.config.warnings import address_warnings, config_warnings
 from kvbus.core.metrics import Metrics
-from kvbus.core.tick import STOP_JOB
+from kvbus.core.tick import STOP_JOB, Job
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError
 from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory
-from kvbus.node.jobs import Job
 from kvbus.node.machine import Node
 from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin

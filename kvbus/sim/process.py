@@ -24,7 +24,7 @@ from random import Random
 from kvbus.config.loader import NodeConfig
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin
-from kvbus.core.tick import STOP_JOB, Effects, Tick
+from kvbus.core.tick import STOP_JOB, Effects, Job, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import DivergenceError, ReadOnly, Unsupported
@@ -32,7 +32,6 @@ from kvbus.node.assembly import Assembly, assemble, has_keys
 from kvbus.node.data_directory import DataDirectory, Join
 from kvbus.node.flow_control.request_queue import TICK_COST
 from kvbus.node.group_commit import GroupCommit
-from kvbus.node.jobs import Job
 from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin, mode_plugin
 from kvbus.ports.engine import Engine

@@ -42,12 +42,7 @@ class Losses:
 
     def poll(self) -> None:
         """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
-        for name, process in self._world.processes.items():
-            if process.config.storage.sync != "batch":
-                self.ap_writes_after = max(self.ap_writes_after, process.lost_power_at)
-                self.weak_writes_after = max(self.weak_writes_after, process.lost_power_at)
-            if process.is_up and process.assembly.handshake.is_rebuilding and name not in self._has_lost:
-                self._false_alarms[name] = process.assembly.handshake.rollbacks.loss or "a peer asked for it"
+        self._record_power_failures_and_rebuilds()
         for name in self._world.members():
             process = self._world.processes.get(name)
             if self._injector.is_undisturbed(name):
@@ -60,6 +55,14 @@ class Losses:
                 is_behind = bool(process.node.topology.witnesses) and process.node.is_catching_up()
                 self._lacks_data[name] = process.node.lacks_data() or is_behind
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
+
+    def _record_power_failures_and_rebuilds(self) -> None:
+        for name, process in self._world.processes.items():
+            if process.config.storage.sync != "batch":
+                self.ap_writes_after = max(self.ap_writes_after, process.lost_power_at)
+                self.weak_writes_after = max(self.weak_writes_after, process.lost_power_at)
+            if process.is_up and process.assembly.handshake.is_rebuilding and name not in self._has_lost:
+                self._false_alarms[name] = process.assembly.handshake.rollbacks.loss or "a peer asked for it"
 
     def verdict(self) -> Verdict:
         """Check that no node was rebuilt without a loss."""

@@ -128,7 +128,7 @@ def test_log_truncated_after_a_clean_stop_forces_a_new_epoch(cluster: LocalClust
     os.truncate(newest, newest.stat().st_size - 40)
     said_before = len(cluster.log("n1"))
     cluster.start("n1")
-    assert "what is missing is lost here" in cluster.log("n1")[said_before:]
+    assert "but it had reached LSN" in cluster.log("n1")[said_before:]
     _overwrite(cluster, b"cut")
     assert _clock_and_epochs(cluster, "cut")[1][-1] > epoch
 

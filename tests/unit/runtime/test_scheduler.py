@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime, timedelta
 
-from kvbus.node.jobs import Job
+from kvbus.core.tick import Job
 from kvbus.runtime.scheduler import Every, MonotonicTimeZone, Scheduler
 
 

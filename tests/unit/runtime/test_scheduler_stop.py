@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from kvbus.node.jobs import Job
+from kvbus.core.tick import Job
 from kvbus.runtime.scheduler import Scheduler
 
 
