@@ -58,7 +58,7 @@ from kvbus.consensus.messages import (
 from kvbus.consensus.quorum import VoteTally
 from kvbus.core.types import Lsn, NodeIndex, NodeMask
 from kvbus.errors import ReadOnly
-from kvbus.ports.raft_log import RaftLog
+from kvbus.ports.raft_log import RaftLog, ReservedVotes
 
 _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 _RESPONSES = (AppendResponse, HeartbeatResponse)
@@ -94,6 +94,7 @@ class Group:
         delays: The seconds by which the timeouts for each peer are extended, because its link is congested. The caller
             keeps this mapping up to date. Safety does not depend on any timeout.
         connected: Returns the nodes to which this node has a link.
+        reserved_votes: Stores the term and the vote while the commit log is full.
     """
 
     def __init__(
@@ -110,9 +111,10 @@ class Group:
         move_epoch: int = 0,
         delays: Mapping[NodeIndex, float] | None = None,
         connected: Callable[[], NodeMask] = int,
+        reserved_votes: ReservedVotes | None = None,
     ) -> None:
         self.group_id = group_id
-        self.log = GroupLog(log, group_id, incarnation, move_epoch)
+        self.log = GroupLog(log, group_id, incarnation, move_epoch, reserved_votes)
         self.role = Role.FOLLOWER
         self.leader: NodeIndex | None = None
         self.commit_index = self.log.applied_index
@@ -498,7 +500,8 @@ class Group:
     def _campaign(self, now: float, output: Output, *, is_leader_transfer: bool = False) -> None:
         log = self.log
         try:
-            log.save_hard_state(log.term + 1, self.me + 1)
+            # A leader must append entries, so a replica whose commit log is full does not campaign.
+            log.replace_hard_state(log.term + 1, self.me + 1)
         except ReadOnly:
             self._abandon_election()
             return

@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvbus.consensus.messages import RequestVote
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import DivergenceError, ReadOnly
-from kvbus.ports.raft_log import HardState, RaftLog, archive_of
+from kvbus.ports.raft_log import HardState, RaftLog, ReservedVotes, archive_of
 
 _ENTRY_OVERHEAD_BYTES = 64
 """The memory overhead of one entry, in addition to its payload."""
@@ -53,8 +53,16 @@ class GroupLog:
             included index. It is also False if the log has lost entries that were applied.
     """
 
-    def __init__(self, storage: RaftLog, group_id: int, incarnation: int, move_epoch: int = 0) -> None:
+    def __init__(
+        self,
+        storage: RaftLog,
+        group_id: int,
+        incarnation: int,
+        move_epoch: int = 0,
+        reserved_votes: ReservedVotes | None = None,
+    ) -> None:
         self._storage, self._archive = storage, archive_of(storage)
+        self._reserved_votes = reserved_votes or ReservedVotes()
         self._group_id, self._last_learner_generation, self._move_epoch = group_id, incarnation, move_epoch
         self._unsynced: deque[tuple[Lsn, int]] = deque()
         self.learner_generation = 0
@@ -67,7 +75,7 @@ class GroupLog:
 
     def reload(self) -> None:
         """Load the state from the node's commit log, at start-up or after a failed append."""
-        self.term, self.vote = self._storage.hard_state(self._group_id)
+        self.term, self.vote = self._reserved_votes.newest(self._group_id, self._storage.hard_state(self._group_id))
         self.first_index = self._storage.first_index(self._group_id)
         self.last_index = self._storage.last_index(self._group_id)
         if not self._has_voter_mark or self.applied_index > self.last_index:
@@ -205,14 +213,19 @@ class GroupLog:
         """Persist the current term and the vote in that term. A ``vote`` of 0 means no vote.
 
         Raises:
-            ReadOnly: The disk is full. Nothing was saved.
+            ReadOnly: The disk is full, and so is the space that is reserved for votes. Nothing was saved.
         """
         assert term >= self.term, "the term never decreases"
         assert term > self.term or self.vote in (0, vote), "a replica votes at most once in a term"
-        self.replace_hard_state(term, vote)
+        try:
+            self.replace_hard_state(term, vote)
+        except ReadOnly:
+            if not self._reserved_votes.save(self._group_id, HardState(term, vote)):
+                raise
+            self.term, self.vote = term, vote
 
     def replace_hard_state(self, term: int, vote: int) -> None:
-        """Persist a term and a vote regardless of the current ones, as the target of a move does for its source.
+        """Write a term and a vote to the commit log, regardless of the current ones.
 
         Raises:
             ReadOnly: The disk is full. Nothing was saved.

@@ -50,6 +50,7 @@ from kvbus.node.watch.relay import RELAY_FRAME_KINDS, WatchRelay
 from kvbus.plugins import installed_modes, mode_plugin
 from kvbus.ports.engine import Engine, SyncingEngine
 from kvbus.ports.mode import Mode, ModeContext, ModePlugin
+from kvbus.ports.raft_log import ReservedVotes
 from kvbus.store.engine_ranges import iterate
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.gossip_frames import DigestCodec
@@ -318,6 +319,7 @@ def assemble(
     *,
     paxos_state: PaxosState | None = None,
     save: Callable[[PaxosState], bool] = _never_save,
+    reserved_votes: ReservedVotes | None = None,
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
     shutdown_states: dict[str, bytes] | None = None,
     tick_cost: int = TICK_COST,
@@ -365,6 +367,7 @@ def assemble(
         confirmed_ms=confirmed_ms,
         is_time_disputed=is_time_disputed,
         take_shutdown_state=take_shutdown_state,
+        reserved_votes=reserved_votes or ReservedVotes(),
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, _features(registry))

@@ -27,6 +27,7 @@ from kvbus.node.shutdown_state import save_states, take_states
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
 from kvbus.ports.disk import HeldDisk
 from kvbus.ports.engine import Engine
+from kvbus.ports.raft_log import HardState, ReservedVotes
 from kvbus.wire.handshake import Handshake
 
 Join = Callable[[Sequence[str], str], tuple[Document, str]]
@@ -192,6 +193,20 @@ class DataDirectory:
         except OSError as cause:
             self._log("divergence_not_recorded", {"reason": str(cause)})
         return divergence_advice(self.config.name, str(error))
+
+    def reserved_votes(self) -> ReservedVotes:
+        """Return the storage for Raft votes while the commit log is full."""
+        return ReservedVotes(self.identity.votes, self._save_votes)
+
+    def _save_votes(self, votes: Mapping[int, HardState]) -> bool:
+        previous, self.identity = self.identity, replace(self.identity, votes=votes)
+        try:
+            self._save_identity()
+        except OSError:
+            # The candidate repeats its request, and the engine has already reported the full disk.
+            self.identity = previous
+            return False
+        return True
 
     def _save_identity(self) -> None:
         """Write ``node.json`` without the epoch lease, using the reserved disk space if necessary."""

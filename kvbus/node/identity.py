@@ -40,6 +40,7 @@ from kvbus.cluster.rollback_detector import MAX_STARTS, Position
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Folder, HeldDisk
+from kvbus.ports.raft_log import HardState
 from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
@@ -116,6 +117,8 @@ class NodeIdentity:
     """The evidence that the directory has gone back in time, until its rebuild has finished."""
     divergence: str = ""
     """The evidence that the cluster has replaced committed CP writes of this directory. It is never cleared."""
+    votes: Mapping[int, HardState] = field(default_factory=dict[int, HardState])
+    """The last term and vote of each Raft group that a full commit log has refused."""
 
     def find_loss(self, lsn: int) -> str:
         """Describe the loss if the log ends at ``lsn``, before an LSN that this file records. Else return nothing."""
@@ -364,6 +367,7 @@ class IdentityFile:
             **({"peer_positions": dict(identity.peer_positions)} if identity.peer_positions else {}),
             **({"loss": identity.loss} if identity.loss else {}),
             **({"divergence": identity.divergence} if identity.divergence else {}),
+            **({"votes": [[group, *state] for group, state in identity.votes.items()]} if identity.votes else {}),
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -422,6 +426,9 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             },
             loss=str(fields.get("loss", "")),
             divergence=str(fields.get("divergence", "")),
+            votes={
+                group: HardState(term, vote) for group, term, vote in cast("list[list[int]]", fields.get("votes", []))
+            },
         )
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CorruptionError(

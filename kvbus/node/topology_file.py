@@ -5,7 +5,7 @@ one JSON object and is replaced atomically and durably. The votes and each docum
 
 ``topology.reserve`` holds disk space for the next version of the file. A node can act only on a document that it has
 written, so without the reserve a node with a full disk could not even be decommissioned. The reserve also lets
-such a node record in ``node.json`` that its rebuild has finished.
+such a node record its Raft votes and the end of its rebuild in ``node.json``.
 """
 
 from __future__ import annotations

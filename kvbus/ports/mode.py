@@ -28,6 +28,7 @@ from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
+from kvbus.ports.raft_log import ReservedVotes
 from kvbus.ports.switch import Switcher
 
 PRUNABLE_ACTORS = 4
@@ -141,6 +142,8 @@ class ModeContext:
 
     Until then, a lost start may already have continued from ``hold_floor``.
     """
+    reserved_votes: ReservedVotes = field(default_factory=ReservedVotes)
+    """The storage for Raft votes while the engine's disk is full."""
 
     @property
     def is_rebuilding(self) -> bool:

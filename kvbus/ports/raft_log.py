@@ -14,7 +14,7 @@ implementation guarantees the following:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from kvbus.core.types import Lsn
@@ -25,6 +25,35 @@ class HardState(NamedTuple):
 
     term: int = 0
     vote: int = 0
+
+
+class ReservedVotes:
+    """The hard state of each group that a full commit log has refused. The node has reserved disk space for it.
+
+    A group with a replica that is being rebuilt needs the votes of all its other members, even if their disks are full.
+
+    Args:
+        states: The stored hard states by group.
+        write: Durably replaces the stored hard states, and returns False if that fails. By default it always fails.
+    """
+
+    def __init__(
+        self,
+        states: Mapping[int, HardState] | None = None,
+        write: Callable[[Mapping[int, HardState]], bool] = lambda states: False,
+    ) -> None:
+        self._states, self._write = states or {}, write
+
+    def newest(self, group_id: int, logged: HardState) -> HardState:
+        """Return the group's hard state, given the one in the commit log."""
+        return max(logged, self._states.get(group_id, logged), key=lambda state: (state.term, state.vote > 0))
+
+    def save(self, group_id: int, state: HardState) -> bool:
+        """Store a group's hard state durably, and return whether that succeeded."""
+        states = {**self._states, group_id: state}
+        if is_written := self._write(states):
+            self._states = states
+        return is_written
 
 
 class EntryArchive(Protocol):

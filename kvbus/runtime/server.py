@@ -176,6 +176,7 @@ class Server:
             self._metrics,
             paxos_state=directory.paxos_state,
             save=directory.save_topology,
+            reserved_votes=directory.reserved_votes(),
             shutdown_states=directory.take_shutdown_states(engine),
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)

@@ -156,6 +156,7 @@ class Replicas:
             move_epoch=move_epoch,
             delays=self._links.delays,
             connected=self._links.reachable,
+            reserved_votes=self._context.reserved_votes,
         )
         if self.engine.applied_lsn > self.engine.durable_lsn:
             # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.
@@ -170,7 +171,7 @@ class Replicas:
         return group
 
     def _open_log(self, group_id: int, move_epoch: int = 0) -> GroupLog:
-        return GroupLog(self._log, group_id, self._incarnation, move_epoch)
+        return GroupLog(self._log, group_id, self._incarnation, move_epoch, self._context.reserved_votes)
 
     def process_tick(self, tick: Tick, out: Effects) -> None:
         """Process a tick's disk events, link changes and timers."""

@@ -3,13 +3,38 @@
 import pytest
 
 from tests.sim import full_disk_matrix
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, corrupt, write
-from tests.sim.rebuilds import is_ready, replace_disk
+from tests.sim.rebalancing import VALUES, assert_readable, assert_replicas_have, cluster, corrupt, write
+from tests.sim.rebuilds import is_ready, replace_disk, wait_until_ready
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_rebuild_ends_beside_a_full_peer_that_has_missed_writes(mode):
     full_disk_matrix.run(full_disk_matrix.Case("one", "quarter", mode, "idle", "rebuilt", "enlarge"))
+
+
+def test_voter_without_a_free_byte_elects_the_leader_of_a_rebuild_and_remembers_its_vote():
+    world = cluster("cp", 3)
+
+    def group(name):
+        return world.processes[name].node.modes["cp"]._replicas.groups[0]
+
+    leader = next(name for name in world.names if group(name).leader_state)
+    healthy, full = (name for name in world.names if name != leader)
+    disk = world.processes[full].disk
+    disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
+    missed = {b"missed": bytes(10_000)}
+    write(world, missed, leader)
+    replace_disk(world, leader)
+    wait_until_ready(world, leader)
+    assert_readable(world, VALUES | missed)
+    term, vote = group(full).log.term, group(full).log.vote
+    assert term == group(healthy).log.term > world.processes[full].engine.raft_log.hard_state(0).term
+    world.kill(full)
+    world.processes[full].disk.capacity_bytes = None
+    world.start(full)
+    world.timeline.run(1, until=lambda: world.processes[full].node.modes["cp"]._replicas.groups)
+    assert (group(full).log.term, group(full).log.vote) == (term, vote)
+    assert_replicas_have(world, VALUES | missed)
 
 
 def test_corrupt_peer_is_named_once_it_can_be_emptied_without_losing_a_readable_record():
