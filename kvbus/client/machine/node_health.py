@@ -157,16 +157,18 @@ class NodeHealth:
                 if len(theirs) < len(own)
             )
         ]
-        working = [own for address, own in lost.items() if address not in self.isolated and 2 * len(own) <= len(names)]
-        unreached = {name for own in working for name in own}
-        self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
         complaints = {
             names[each]: [name for name in reports[each].probation if name in local]
             for each in reports
             if names.get(each) in local
         }
-        blamed = () if self._is_direct else culprits(complaints)
-        links.avoid_exactly([address for address, name in names.items() if name in blamed], Reason.BLAMED)
+        guilty = () if self._is_direct else culprits(complaints)
+        blamed = [address for address, name in names.items() if name in guilty]
+        faulty = self.isolated + blamed
+        working = [own for address, own in lost.items() if address not in faulty and 2 * len(own) <= len(names)]
+        unreached = {name for own in working for name in own}
+        self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
+        links.avoid_exactly(blamed, Reason.BLAMED)
         links.avoid_exactly(suspects, Reason.SUSPECTED)
         links.avoid_exactly(self.isolated, Reason.ISOLATED)
         links.avoid_exactly(hung, Reason.HUNG)

@@ -468,7 +468,7 @@ class Watches:
                     f"this client cannot reach {name}, and the node at {feed.address} is too old to relay a watch; "
                     "upgrade kvbus there, or make the members' client addresses reachable"
                 )
-        elif isinstance(error, _PERMANENT_ERRORS) and error.details.get("cause") != SWITCHED:
+        elif _ends_watch(running, error):
             running.watch.fail(error)
             return
         running.feeds.remove(feed)
@@ -477,7 +477,17 @@ class Watches:
         is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
         running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
-        running.error, running.avoided[name] = error, now + running.pause + _AVOID_SECONDS
+        running.error = error
+        if error.details.get("cause") != SWITCHED:
+            running.avoided[name] = now + running.pause + _AVOID_SECONDS
+
+
+def _ends_watch(running: _Running, error: ClientError) -> bool:
+    """Return whether other nodes would reply to a feed with the same error."""
+    if isinstance(error, UnknownKeyspace) and running.watch.has_started and "cause" not in error.details:
+        # One node may have an outdated topology, so the next node must confirm that the keyspace is gone.
+        return isinstance(running.error, UnknownKeyspace)
+    return isinstance(error, _PERMANENT_ERRORS) and error.details.get("cause") != SWITCHED
 
 
 def _is_older(mode: str, one: bytes | None, other: bytes | None) -> bool:
