@@ -537,7 +537,8 @@ class Group:
         assert self.log.is_complete, "a leader has all its data"
         assert self.role is Role.CANDIDATE, "only a candidate becomes the leader"
         assert self.log.vote == self.me + 1, "a leader has voted for itself"
-        leader_state = LeaderState(self.log, self._peers, now, self._delays)
+        campaigned_at = self._election_at - self._election_timeout
+        leader_state = LeaderState(self.log, self._peers, now, self._delays, now - campaigned_at)
         try:
             self.log.append(leader_state.noop_index, [leader_state.term], [b""])
         except ReadOnly:

@@ -117,10 +117,17 @@ class LeaderState:
 
     Invariant: an entry is committed when it is durable on a majority. Only entries from ``noop_index`` onwards are
     committed by counting replicas.
+
+    ``round_trip_seconds`` is the duration of the election. The followers' first responses can take as long.
     """
 
     def __init__(
-        self, log: GroupLog, peers: Sequence[NodeIndex], now: float, delays: Mapping[NodeIndex, float]
+        self,
+        log: GroupLog,
+        peers: Sequence[NodeIndex],
+        now: float,
+        delays: Mapping[NodeIndex, float],
+        round_trip_seconds: float,
     ) -> None:
         self._log, self._delays = log, delays
         self.term = log.term
@@ -129,7 +136,7 @@ class LeaderState:
         # no-op entry promotes only that learner. If the leader loses state later in the term, the no-op entry predates
         # the loss and must not promote the leader.
         self.learner_generation = log.learner_generation
-        self.progress = {peer: Progress(self.noop_index, now) for peer in peers}
+        self.progress = {peer: Progress(self.noop_index, now + round_trip_seconds) for peer in peers}
         self.round = 0
         # An upper bound of the followers' match indexes.
         self._highest_match_index = 0

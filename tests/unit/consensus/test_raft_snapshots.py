@@ -154,7 +154,7 @@ def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     log = GroupLog(engine.raft_log, 0, 1)
     log.save_hard_state(5, 1)
     log.append(1, [5] * 20, [b""] * 20)
-    leader_state = LeaderState(log, [ME], 0.0, {})
+    leader_state = LeaderState(log, [ME], 0.0, {}, 0.0)
     leader_state.handle_append_response(leader_state.progress[ME], AppendResponse(5, 20, True))
     leader_state.handle_append_response(
         leader_state.progress[ME], AppendResponse(5, 20, False, hint_index=10, hint_term=5)
@@ -173,7 +173,7 @@ def test_promoted_learner_votes_for_no_other_leader_in_its_term() -> None:
 
 def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
     log, start = Follower(is_voter=True).group.log, 77
-    leader = LeaderState(log, [LEADER], 0.0, {})
+    leader = LeaderState(log, [LEADER], 0.0, {}, 0.0)
     assert leader.record_response(LEADER, start, 1.0)
     follower = leader.progress[LEADER]
     follower.promotion_index = follower.match_index = 1
@@ -184,7 +184,7 @@ def test_learner_is_promoted_despite_a_late_response_from_before_its_restart():
 
 @pytest.mark.parametrize(("voter_round", "match_index", "promoted"), [(4, 1, 77), (3, 1, 0), (4, 0, 0)])
 def test_promotion_without_a_commit_needs_the_entry_and_a_later_round_of_the_voters(voter_round, match_index, promoted):
-    leader = LeaderState(Follower(is_voter=True).group.log, [NodeIndex(0), NodeIndex(1)], 0.0, {})
+    leader = LeaderState(Follower(is_voter=True).group.log, [NodeIndex(0), NodeIndex(1)], 0.0, {}, 0.0)
     leader.record_response(NodeIndex(0), 77, 1.0)
     learner, voter = leader.progress.values()
     leader.round = learner.round = learner.promotion_round = 4
