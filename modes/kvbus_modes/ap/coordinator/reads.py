@@ -56,6 +56,8 @@ from kvbus_modes.ap.versions.siblings import merge, read_column
 from kvbus_modes.ap.versions.typed_reads import read_typed
 
 Records = list[bytes | None]
+_PROMPT_SECONDS = 0.1
+"""A read waits longer than this for one replica only if the next replica is about as slow."""
 
 
 class ReadBatch(Batch):
@@ -304,7 +306,11 @@ class ReadCoordinator:
             self._schedule_hedge(batch, node, now)
 
     def _schedule_hedge(self, batch: ReadBatch, slowest: NodeIndex, now: float) -> None:
-        batch.hedge_at = round_up_to(now + self._links.hedge_after(slowest), TIMER_RESOLUTION_SECONDS)
+        seconds = self._links.hedge_after(slowest)
+        if seconds > _PROMPT_SECONDS and batch.unqueried:
+            # A replica that is always slow would otherwise never be bypassed.
+            seconds = min(seconds, _PROMPT_SECONDS + 2 * self._links.hedge_after(batch.unqueried[-1]))
+        batch.hedge_at = round_up_to(now + seconds, TIMER_RESOLUTION_SECONDS)
         if batch.unqueried:
             self._deadline_timer.wake_by(batch.hedge_at)
 
