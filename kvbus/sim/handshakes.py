@@ -44,6 +44,9 @@ class PeerHandshakes:
             if refusal.is_outdated:
                 acceptor.receive_offer(initiator.assembly.handshake.offer())
             return False
+        if acceptor.is_hung:
+            # A stalled disk has blocked the acceptor, which saves the result of its check before it replies.
+            return False
         acceptor.on_hello(initiator_index)
         welcome = acceptor.assembly.handshake.hello_to(initiator.config.name)
         if self._validate_hello(initiator, welcome, "welcome") is not None:
