@@ -155,7 +155,7 @@ class ForceRemoval:
             return after
         if may_wait:
             return None
-        raise _unsafe_removal_error(document, unverified, reachable)
+        raise _unsafe_removal_error(document, after, unverified, reachable)
 
 
 def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> NodeMask:
@@ -233,7 +233,9 @@ def _up_to_date_replicas(states: Mapping[NodeIndex, ReplicaState]) -> NodeMask:
     return up_to_date
 
 
-def _unsafe_removal_error(document: Document, unverified: NodeMask, reachable: NodeMask) -> ClientError:
+def _unsafe_removal_error(
+    document: Document, after: Document, unverified: NodeMask, reachable: NodeMask
+) -> ClientError:
     def names(mask: NodeMask) -> str:
         return ", ".join(entry.member.name for node, entry in enumerate(document.entries) if mask >> node & 1)
 
@@ -242,8 +244,11 @@ def _unsafe_removal_error(document: Document, unverified: NodeMask, reachable: N
         unreachable = names(voters & ~reachable)
         message = f"a membership change needs a majority, and {unreachable} cannot be reached; nothing was changed"
         return NoQuorum(f"{message}; {SALVAGE_ADVICE}", details={"required": required, "alive": alive})
+    running = mask_of(document.current_members()) & ~mask_of(after.current_members()) & reachable
+    # A leader with a narrow link can keep its followers behind for as long as it runs.
+    stop_first = f"stop {names(running)}, " if running else ""
     return BadRequest(
         f"the remaining members may lack acknowledged writes, because the replicas on {names(unverified)} are not "
-        "known to be complete; start every member that still has its data, upgrade those on an earlier version, and "
-        "ask again when they are ready. To continue without such writes: --force"
+        f"known to be complete; {stop_first}start every other member that still has its data, upgrade those on an "
+        "earlier version, and ask again when they are ready. To continue without such writes: --force"
     )

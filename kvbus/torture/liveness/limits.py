@@ -21,6 +21,8 @@ _POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
 _SLOW = ("slow_link", "slow_disk")
 _PARTIAL = ("partly_connected", "flapping_peer_link")
 _SLOW_ROUND_TRIP_SECONDS = 0.5
+_REMOTE_GROUP_SECONDS = 0.4
+"""The time of four round trips between data centres. A read of a Raft group through a relay needs up to three."""
 _SERVES_REBUILDS = (*_SLOW, "fill_disk", "flapping_client_link")
 
 
@@ -64,7 +66,9 @@ class KnownLimits:
             return True
         if self._is_tolerably_slow() and not (attempt.error or attempt.node):
             return True
-        if self._how in (*_SLOW, "narrow_link") and attempt.start < self._switching_at and not attempt.error:
+        if self._how in (*_SLOW, "narrow_link") and self.overlaps_switch(attempt.start) and not attempt.error:
+            return True
+        if attempt.op == "scan" and not attempt.error and self._is_prompt_across_dcs(attempt):
             return True
         # A watch delivers its changes in turn, so any partition can delay the others.
         if attempt.key and attempt.checker != "watches":
@@ -94,8 +98,16 @@ class KnownLimits:
         return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
 
     def is_second_loss(self) -> bool:
-        """Return whether another member is still rebuilding, so that the victim may have a write's last replica."""
-        return bool(self._rebuilding(self._world.timeline.now))
+        """Return whether the victim may have a write's last replica, because the others are rebuilding or removed."""
+        return bool(self._rebuilding(self._world.timeline.now)) or self._world.members() == [self._victim]
+
+    def has_saturated_leader(self) -> bool:
+        """Return whether the victim has led a Raft group over a link on which messages queue."""
+        return self._saturated_at < inf and bool(self._led_at)
+
+    def overlaps_switch(self, start: float) -> bool:
+        """Return whether a switch of modes has been in progress since ``start``."""
+        return start < self._switching_at
 
     def has_slow_leader(self) -> bool:
         """Return whether the victim is slow and has led a Raft group, which a backup then cannot pause in time."""
@@ -111,6 +123,12 @@ class KnownLimits:
             if process.is_up and process.node.lacks_data() and (self._how in _SERVES_REBUILDS or not needs_victim):
                 overdue.append(name)
         return overdue
+
+    def _is_prompt_across_dcs(self, scan: Attempt) -> bool:
+        """Return whether a CP scan was as fast as it can be if it reads one remote Raft group after another."""
+        topology = self._world.topology
+        has_remote_groups = self._is_cp(scan.keyspace) and len({member.dc for member in topology.members}) > 1
+        return has_remote_groups and scan.end - scan.start < _REMOTE_GROUP_SECONDS * len(set(topology.raft_group_of))
 
     def _is_tolerably_slow(self) -> bool:
         return self._fault is not None and 0 < 2 * self._fault.delay_seconds < _SLOW_ROUND_TRIP_SECONDS

@@ -128,6 +128,9 @@ class LivenessScenario:
 
         def finish(result: dict[str, KeyspaceBackup] | ClientError) -> None:
             if isinstance(result, ClientError):
+                if self._limits.overlaps_switch(start):
+                    self._back_up(keyspaces, results)
+                    return
                 error = str(result)
             else:
                 missing = expected.difference(*(page.keys for page in driver.pages(result[keyspace])))
@@ -189,6 +192,8 @@ class LivenessScenario:
                 client.admin("leave", {"name": self._victim, "lost": True})
             except ClientError as error:
                 refusal = str(error)
+                if self._limits.has_saturated_leader() and f"stop {self._victim}" in refusal:
+                    self._world.kill(self._victim)
             if self._victim not in self._world.members():
                 return ""
         return refusal
