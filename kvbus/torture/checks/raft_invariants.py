@@ -59,7 +59,9 @@ def _assert_emptied_replicas_learn(world: World, used: frozenset[_Replica]) -> f
         if process.is_up:
             for group_id, group in raft_groups_of(process).items():
                 if (group.me, group_id) in used:
-                    assert group.log.last_index or group.log.learner_generation, f"{name} votes with an emptied log"
+                    # A node that starts from a disk image learns of its loss when its first link comes up.
+                    may_vote = not group.log.learner_generation and process.node.links.reachable() != 1 << group.me
+                    assert group.log.last_index or not may_vote, f"{name} votes with an emptied log"
                 elif group.log.durable_index and group.log.applied_index:
                     used |= {(group.me, group_id)}
     return used
