@@ -16,7 +16,8 @@ No stage modifies a tick. A stage that has something to add or remove returns a 
 no copy.
 
 Most ticks have only requests, frames for the modes and the result of a commit. Such a tick skips the first three stages
-unless a timer is due, and it skips the last stage unless a switch, a watch or a backup is in progress.
+unless a timer is due, and it skips the last stage unless a switch, a watch or a backup is in progress. The simulator
+verifies this with :meth:`Node.check_skipped_stages`.
 """
 
 from __future__ import annotations
@@ -191,29 +192,27 @@ class Node:
         now, pacer = tick.now, self.pacer
         if pacer.step_client_seconds or pacer.step_slices or now >= pacer.window_end:
             pacer.begin_step(tick)
-        has_cluster_input = False
-        needs_control = (
-            self._is_in_transition or now >= self._control_at or now >= self.links.next_silence or self.stopping
-        )
-        if not tick.is_routine and tick.has_events():
-            tick, needs_control = self._record_link_events(tick), True
-        if tick.frames:
-            previous_sender = None
-            for peer, frame in tick.frames:
-                if peer != previous_sender:
-                    previous_sender = peer
-                    self.links.record_frame(peer, now)
-                    if not (self.topology.member_mask & ~self.links.hung) >> peer & 1:
-                        tick, needs_control = self._without_former_members(tick), True
-                if frame[:1] in self._node_frame_kinds:
-                    has_cluster_input = needs_control = True
-        if (clock := self.clock) is not None and (
-            needs_control or clock.offset_ms or abs(tick.wall_ms - now * 1000 - clock.wall_offset_ms) > ROUNDING_MS
-        ):
-            if (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
-                tick = tick.replace(wall_ms=cluster_ms)
-            if now >= clock.poll_at:
-                needs_control = True
+        if has_events := not tick.is_routine and tick.has_events():
+            tick = self._record_link_events(tick)
+        has_cluster_input = has_unexpected_sender = False
+        previous_sender = None
+        for peer, frame in tick.frames:
+            if peer != previous_sender:
+                previous_sender = peer
+                self.links.record_frame(peer, now)
+                # A former member's frames are dropped. A hung peer's frames restore its link, in the control stage.
+                if not (self.topology.member_mask & ~self.links.hung) >> peer & 1:
+                    tick, has_unexpected_sender = self._without_former_members(tick), True
+            if frame[:1] in self._node_frame_kinds:
+                has_cluster_input = True
+        needs_control = has_events or has_cluster_input or has_unexpected_sender or self._is_control_due(now)
+        if (clock := self.clock) is not None:
+            has_drifted = abs(tick.wall_ms - now * 1000 - clock.wall_offset_ms) > ROUNDING_MS
+            if needs_control or has_drifted or clock.offset_ms:
+                if (cluster_ms := clock.read(now, tick.wall_ms)) != tick.wall_ms:
+                    tick = tick.replace(wall_ms=cluster_ms)
+                # A jump of the wall clock makes a poll due at once.
+                needs_control = needs_control or now >= clock.poll_at
         if needs_control:
             tick = self._step_control(tick, has_cluster_input, out)
         else:
@@ -233,25 +232,31 @@ class Node:
         if out.commit or self._storage_backlog.is_active:
             self._storage_backlog.step(tick, out, is_stopping=self.stopping)
 
+    def _is_control_due(self, now: float) -> bool:
+        """Return whether the control stage has work even if the tick has no input for it."""
+        return self._is_in_transition or self.stopping or now >= self._control_at or now >= self.links.next_silence
+
+    def check_skipped_stages(self, tick: Tick) -> None:
+        """Assert that the step of ``tick`` has left no work undone, by running the stages that it may have skipped.
+
+        A stage without work changes nothing, so the check does not affect a correct node.
+        """
+        if self._is_control_due(tick.now) or tick.has_events():
+            return
+        out = Effects()
+        is_in_transition = self._admission.is_starting or self._switch_gate.is_active or self.stopping
+        has_work = is_in_transition or self._step_due_components(tick, False, out) is not tick or _has_effects(out)
+        assert not has_work, "the control stage was skipped although it had work"
+        if not self._has_observers:
+            self._step_observers(tick, out)
+            has_work = self._has_observers or _has_effects(out)
+            assert not has_work, "the observers were skipped although they had work"
+
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
         marked = links.marked.copy()
-        if self._hang_detector is not None:
-            tick = self._hang_detector.step(tick, out)
-        if has_cluster_input or tick.links or tick.jobs or tick.offered_document:
-            tick = self._step_cluster_protocols(tick, out)
-        else:
-            if clock is not None and now >= clock.poll_at:
-                tick = self._step_clock(clock, tick, out)
-            if membership is not None and now >= membership.poll_at:
-                tick = self._step_membership(membership, tick, out)
-        if self.topology.dropped_spaces and (tick.topology_changed or now >= self._keyspace_cleaner.check_at):
-            self._keyspace_cleaner.step(tick, out)
-        if now >= links.next_silence:
-            tick = tick.replace(fell_silent=links.poll(now))
-        if tick.jobs or tick.gossip:
-            self._step_gossip(tick, out)
+        tick = self._step_due_components(tick, has_cluster_input, out)
         self.outages.step(tick, 0 if self._hang_detector is None else self._hang_detector.failing)
         if self.stopping:
             self.outages.announce_stop(out)
@@ -271,6 +276,26 @@ class Node:
             inf if self._hang_detector is None else self._hang_detector.check_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
         )
+        return tick
+
+    def _step_due_components(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
+        """Step the components that have input or a due timer, and return ``tick`` with the events that they add."""
+        now, links, clock, membership = tick.now, self.links, self.clock, self._membership
+        if self._hang_detector is not None:
+            tick = self._hang_detector.step(tick, out)
+        if has_cluster_input or tick.links or tick.jobs or tick.offered_document:
+            tick = self._step_cluster_protocols(tick, out)
+        else:
+            if clock is not None and now >= clock.poll_at:
+                tick = self._step_clock(clock, tick, out)
+            if membership is not None and now >= membership.poll_at:
+                tick = self._step_membership(membership, tick, out)
+        if self.topology.dropped_spaces and (tick.topology_changed or now >= self._keyspace_cleaner.check_at):
+            self._keyspace_cleaner.step(tick, out)
+        if now >= links.next_silence:
+            tick = tick.replace(fell_silent=links.poll(now))
+        if tick.jobs or tick.gossip:
+            self._step_gossip(tick, out)
         return tick
 
     def _step_observers(self, tick: Tick, out: Effects) -> None:
@@ -578,6 +603,10 @@ class Node:
         if self._membership is not None:
             stats |= self._membership.stats()
         return stats
+
+
+def _has_effects(out: Effects) -> bool:
+    return bool(out.replies or out.peer_frames or out.traces or out.commit or out.rebuild_finished or out.wake_at)
 
 
 def _empty_part(tick: Tick) -> Tick:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from math import inf
 from random import Random
 
@@ -54,6 +55,8 @@ _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
 _SYNC_CHECK_SECONDS = 0.1
 _TIMER_SECONDS = 1e-6
+_STEPS_PER_CHECK = 5
+"""Checking every step would slow a simulation by up to 5 %. Work that a node has overlooked stays for many steps."""
 
 SendPeer = Callable[[NodeIndex, list[bytes]], object]
 SendReply = Callable[[bytes, bytes], object]
@@ -104,6 +107,7 @@ class Process:
         self._on_end, self._on_topology_change, self._start_again = on_end, on_topology_change, start_again
         self._start_ids = Random(f"starts {config.name} {timeline.now} {self.clock.monotonic()}")
         self._find_mode, self._join = find_mode, join
+        self._step_numbers = count()
         self._run_token: object | None = None
         self.is_paused = False
         self.ended_at, self.lost_power_at = 0.0, -inf
@@ -391,7 +395,12 @@ class Process:
     def _step(self, tick: Tick) -> None:
         """Step the node and start the commit that it requests, as the real driver does."""
         try:
-            while self._finish_step(tick, self._step_node(tick)):
+            while True:
+                out = self._step_node(tick)
+                if next(self._step_numbers) % _STEPS_PER_CHECK == 0:
+                    self.node.check_skipped_stages(tick)
+                if not self._finish_step(tick, out):
+                    break
                 tick = self._tick()
         except OSError as error:
             self._fail(error)

@@ -6,6 +6,7 @@ The work is counted in calls of Python functions, which depend little on the ver
 import gc
 import sys
 from collections import Counter
+from math import inf
 from statistics import median_low
 from types import SimpleNamespace
 
@@ -133,3 +134,33 @@ def test_idle_mode_is_skipped_and_keeps_its_timer():
     assert steps == [now]
     step_with_ap_frame(due_at)
     assert steps == [now, due_at]
+
+
+def forget_timers(node):
+    node._control_at = inf
+
+
+def forget_the_start(node):
+    node._admission.is_starting, node._is_in_transition = True, False
+
+
+def forget_a_rebuild(node):
+    node._readiness.is_rebuilding, node._has_observers = True, False
+
+
+@pytest.mark.parametrize(
+    ("forget", "stage"), [(forget_timers, "control"), (forget_the_start, "control"), (forget_a_rebuild, "observers")]
+)
+def test_simulator_detects_a_skipped_stage_that_had_work(forget, stage):
+    world = settled_world(3)
+    node, client = world.processes["n1"].node, world.client("n1")
+    step = node.step
+    node.step = lambda tick, out: (step(tick, out), forget(node))
+
+    def write_for_three_seconds():
+        for _ in range(100):
+            client.put(b"key", b"value")
+            world.timeline.run(0.03)
+
+    with pytest.raises(AssertionError, match=f"the {stage} .* skipped"):
+        write_for_three_seconds()
