@@ -20,7 +20,7 @@ from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
-from kvbus.node.assembly import Assembly, layout
+from kvbus.node.assembly import Assembly, has_keys, layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
@@ -215,20 +215,20 @@ class DataDirectory:
         finally:
             self._reserved_space.reserve(self.topology.state)
 
-    def record_modes(self, modes: Mapping[str, str], has_keys: Callable[[str], bool]) -> None:
-        """Record the keyspaces' permanent settings in the data directory. See :meth:`IdentityFile.record_modes`."""
-        first_generation = {name: mode for name, mode in modes.items() if not self.topology.state.generation_of(name)}
-        self.identity = self._identity_file.record_modes(self.identity, first_generation, has_keys)
+    def record_keyspaces(self, engine: Engine) -> None:
+        """Record the keyspaces' permanent settings. See :meth:`IdentityFile.record_keyspaces`."""
+        keyspaces, document = self.config.keyspaces, self.topology.state
+        first_generation = {name: each for name, each in keyspaces.items() if not document.generation_of(name)}
         # The topology document overrides the configuration file, so an edit cannot affect the keyspaces in it.
-        in_document = {keyspace.name for keyspace in self.topology.state.keyspaces}
-        placements = {
-            name: each.placement
-            for name, each in self.config.keyspaces.items()
-            if name in first_generation and name not in in_document
-        }
-        self.identity = self._identity_file.record_placements(self.identity, placements, has_keys)
-        typed = {name: self.config.keyspaces[name].typed for name in placements}
-        self.identity = self._identity_file.record_typed(self.identity, typed, has_keys)
+        in_document = {keyspace.name for keyspace in document.keyspaces}
+        in_file = {name: each for name, each in first_generation.items() if name not in in_document}
+        self.identity = self._identity_file.record_keyspaces(
+            self.identity,
+            lambda name: has_keys(engine, keyspaces[name], self.config.partitions),
+            modes={name: each.mode for name, each in first_generation.items()},
+            placements={name: each.placement for name, each in in_file.items()},
+            typed={name: each.typed for name, each in in_file.items()},
+        )
 
     def take_shutdown_states(self, engine: Engine) -> dict[str, bytes]:
         """Return the state that each mode saved at the last shutdown, if it describes the data in ``engine``."""

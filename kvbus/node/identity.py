@@ -32,7 +32,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import cast
+from typing import TypeVar, cast
 from uuid import uuid4
 from zlib import crc32
 
@@ -53,6 +53,19 @@ _YEAR_2025_MS = 1_735_689_600_000
 _INTERVAL_MS = INCARNATION_SECONDS * 1000
 _INCARNATION_BITS = 26
 """The number of upper bits of a 64-bit version epoch that hold the incarnation. The rest count within one start."""
+_MODE_CHANGED = (
+    "keyspace {name} has data of mode {previous} here, and the configuration says {value}; restore "
+    "mode = {previous!r}, start the node, and then run: kvbus keyspace set {name} --mode {value}"
+)
+_PLACEMENT_CHANGED = (
+    "keyspace {name} has data of placement {previous} here, and the configuration says {value}; "
+    "restore placement = {previous!r}, and copy the data with kvbus dump and load into a new keyspace"
+)
+_TYPED_CHANGED = (
+    "keyspace {name} has data that was written with typed = {previous}; restore that setting, and "
+    "copy the data with kvbus dump and load into a new keyspace"
+)
+_T = TypeVar("_T")
 
 
 def do_not_wait(seconds: float) -> None:
@@ -249,72 +262,37 @@ class IdentityFile:
         self.save(replace(started, epoch_range_start=None))
         return started
 
-    def record_modes(
-        self, identity: NodeIdentity, modes: Mapping[str, str], has_keys: Callable[[str], bool]
+    def record_keyspaces(
+        self,
+        identity: NodeIdentity,
+        has_keys: Callable[[str], bool],
+        *,
+        modes: Mapping[str, str],
+        placements: Mapping[str, str],
+        typed: Mapping[str, bool],
     ) -> NodeIdentity:
-        """Record the keyspaces' ``modes``. ``has_keys`` returns whether a keyspace has data on this node.
+        """Record the keyspaces' permanent settings. ``has_keys`` returns whether a keyspace has data on this node.
 
         Raises:
-            ConfigError: The mode of a keyspace with data has changed.
+            ConfigError: A setting of a keyspace with data has changed.
         """
-        for name, mode in modes.items():
-            previous = identity.modes.get(name, "ap")
-            if mode != previous and has_keys(name):
-                raise ConfigError(
-                    f"keyspace {name} has data of mode {previous} here, and the configuration says {mode}; restore "
-                    f"mode = {previous!r}, start the node, and then run: kvbus keyspace set {name} --mode {mode}"
-                )
-        recorded = {name: mode for name, mode in {**identity.modes, **modes}.items() if mode != "ap"}
-        if recorded != identity.modes:
-            identity = replace(identity, modes=recorded)
-            self.save(replace(identity, epoch_range_start=None))
-        return identity
 
-    def record_placements(
-        self, identity: NodeIdentity, placements: Mapping[str, str], has_keys: Callable[[str], bool]
-    ) -> NodeIdentity:
-        """Record the keyspaces' ``placements``. ``has_keys`` returns whether a keyspace has data on this node.
+        def merge(recorded: Mapping[str, _T], values: Mapping[str, _T], default: _T, problem: str) -> dict[str, _T]:
+            for name, value in values.items():
+                if value != (previous := recorded.get(name, default)) and has_keys(name):
+                    shown = str(previous).lower() if isinstance(previous, bool) else previous
+                    raise ConfigError(problem.format(name=name, previous=shown, value=value))
+            return {name: value for name, value in {**recorded, **values}.items() if value != default}
 
-        Raises:
-            ConfigError: The placement of a keyspace with data has changed.
-        """
-        for name, placement in placements.items():
-            previous = identity.placements.get(name, "keys")
-            if placement != previous and has_keys(name):
-                raise ConfigError(
-                    f"keyspace {name} has data of placement {previous} here, and the configuration says {placement}; "
-                    f"restore placement = {previous!r}, and copy the data with kvbus dump and load into a new keyspace"
-                )
-        recorded = {
-            name: placement for name, placement in {**identity.placements, **placements}.items() if placement != "keys"
-        }
-        if recorded != identity.placements:
-            identity = replace(identity, placements=recorded)
-            self.save(replace(identity, epoch_range_start=None))
-        return identity
-
-    def record_typed(
-        self, identity: NodeIdentity, typed: Mapping[str, bool], has_keys: Callable[[str], bool]
-    ) -> NodeIdentity:
-        """Record which keyspaces are ``typed``. ``has_keys`` returns whether a keyspace has data on this node.
-
-        Raises:
-            ConfigError: The setting of a keyspace with data has changed.
-        """
-        for name, is_typed in typed.items():
-            if is_typed != (name in identity.typed) and has_keys(name):
-                previous = "false" if is_typed else "true"
-                raise ConfigError(
-                    f"keyspace {name} has data that was written with typed = {previous}; restore that setting, and "
-                    "copy the data with kvbus dump and load into a new keyspace"
-                )
-        recorded = tuple(
-            sorted(name for name, each in {**dict.fromkeys(identity.typed, True), **typed}.items() if each)
+        updated = replace(
+            identity,
+            modes=merge(identity.modes, modes, "ap", _MODE_CHANGED),
+            placements=merge(identity.placements, placements, "keys", _PLACEMENT_CHANGED),
+            typed=tuple(sorted(merge(dict.fromkeys(identity.typed, True), typed, False, _TYPED_CHANGED))),
         )
-        if recorded != identity.typed:
-            identity = replace(identity, typed=recorded)
-            self.save(replace(identity, epoch_range_start=None))
-        return identity
+        if updated != identity:
+            self.save(replace(updated, epoch_range_start=None))
+        return updated
 
     def _new_identity(self, cluster: str, name: str, layout: str, wall_ms: int) -> NodeIdentity:
         """Return the identity as it was before the directory's first start."""

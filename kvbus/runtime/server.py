@@ -23,12 +23,11 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import STOP_JOB, Job
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError
-from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble, has_keys
+from kvbus.node.assembly import FLUSH_JOB, Assembly, assemble
 from kvbus.node.data_directory import DataDirectory
 from kvbus.node.machine import Node
 from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin
-from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
@@ -165,7 +164,7 @@ class Server:
             clock=monotonic,
             on_sync=self._metrics.fsync_seconds.observe,
         )
-        self._check_modes(engine)
+        self._directory.record_keyspaces(engine)
         directory = self._directory
         directory.record_start(engine, secrets.randbits(63))
         assembly = assemble(
@@ -263,13 +262,6 @@ class Server:
         file, positions = self._directory.positions_file, handshake.rollbacks.peers
         if (self._positions_write is None or self._positions_write.done()) and file.is_behind(positions):
             self._positions_write = self._positions_thread.submit(file.save, dict(positions))
-
-    def _check_modes(self, engine: Engine) -> None:
-        """Check that each keyspace still has the mode (AP or CP) in which its data was written."""
-        keyspaces, partitions = self._config.keyspaces, self._config.partitions
-        modes = {name: keyspace.mode for name, keyspace in keyspaces.items()}
-        has_data = partial(has_keys, engine, partitions=partitions)
-        self._directory.record_modes(modes, lambda name: has_data(keyspaces[name]))
 
     def _watch_directory(self, node: Node) -> None:
         """Log a rejection by the peers. Exit if the data directory was moved or deleted, which would lose writes."""

@@ -29,7 +29,7 @@ from kvbus.core.tick import STOP_JOB, Effects, Job, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex
 from kvbus.errors import DivergenceError, ReadOnly, Unsupported
-from kvbus.node.assembly import Assembly, assemble, has_keys
+from kvbus.node.assembly import Assembly, assemble
 from kvbus.node.data_directory import DataDirectory, Join
 from kvbus.node.flow_control.request_queue import TICK_COST
 from kvbus.node.group_commit import GroupCommit
@@ -160,11 +160,7 @@ class Process:
         )
         self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
         directory = self.directory
-        keyspaces = directory.config.keyspaces
-        directory.record_modes(
-            {name: keyspace.mode for name, keyspace in keyspaces.items()},
-            lambda name: has_keys(self.engine, keyspaces[name], directory.config.partitions),
-        )
+        directory.record_keyspaces(self.engine)
         directory.record_start(self.engine, self._start_ids.getrandbits(63))
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self._engine_for_node(), self.metrics,

@@ -119,7 +119,9 @@ def test_a_cluster_whose_document_turned_a_cp_keyspace_into_ap_starts_with_its_c
 def test_the_recorded_mode_of_a_keyspace_that_no_longer_exists_does_not_apply_to_a_new_one():
     world = world_of(3, 1)
     directory = world.processes["n1"].directory
-    directory.record_modes({"former": "cp"}, lambda name: False)
+    directory.identity = directory._identity_file.record_keyspaces(
+        directory.identity, lambda name: False, modes={"former": "cp"}, placements={}, typed={}
+    )
     order(world, "n1", "keyspace", name="former", mode="ap")
     restart(world, "n1")
     assert served(world, "former") == {Keyspace(name="former", mode="ap")}

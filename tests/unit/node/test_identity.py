@@ -233,28 +233,30 @@ def test_a_start_does_not_wait_for_a_clock_that_was_set_back() -> None:
     assert waits == []
 
 
-def test_a_keyspace_with_data_keeps_its_mode() -> None:
-    disk = MemoryDisk()
-    file = IdentityFile(disk, "/data", lambda: "id")
-    identity = file.start("c", "n1", "l", NOW_MS)
-    kept = file.record_modes(identity, {"default": "ap", "ledger": "cp"}, lambda name: False)
-    again = file.start("c", "n1", "l", NOW_MS)
-    assert again.modes == kept.modes == {"ledger": "cp"}
-    with pytest.raises(ConfigError, match="keyspace ledger has data of mode cp here, and the configuration says ap"):
-        file.record_modes(again, {"default": "ap", "ledger": "ap"}, lambda name: True)
-    with pytest.raises(ConfigError, match="keyspace default has data of mode ap"):
-        file.record_modes(again, {"default": "cp"}, lambda name: True)
-    assert file.record_modes(again, {"default": "cp", "ledger": "ap"}, lambda name: False).modes == {"default": "cp"}
-
-
-def test_a_keyspace_with_data_stays_typed_or_untyped() -> None:
+@pytest.mark.parametrize(
+    ("setting", "default", "other", "stored", "from_default", "from_other"),
+    [
+        ("modes", "ap", "cp", {"b": "cp"}, "of mode ap here, and the configuration says cp", "restore mode = 'cp'"),
+        ("placements", "keys", "one", {"b": "one"}, "of placement keys here", "restore placement = 'one'"),
+        ("typed", False, True, ("b",), "written with typed = false", "written with typed = true"),
+    ],
+)
+def test_a_keyspace_with_data_keeps_its_permanent_settings(setting, default, other, stored, from_default, from_other):
     file = IdentityFile(MemoryDisk(), "/data", lambda: "id")
-    file.record_typed(file.start("c", "n1", "l", NOW_MS), {"default": False, "shop": True}, lambda name: False)
-    again = file.start("c", "n1", "l", NOW_MS)
-    assert file.record_typed(again, {"shop": True}, lambda name: True).typed == ("shop",)
-    for name, had in (("default", "false"), ("shop", "true")):
-        with pytest.raises(ConfigError, match=f"keyspace {name} has data that was written with typed = {had}"):
-            file.record_typed(again, {name: had == "false"}, lambda name: True)
+
+    def restart_with(values, *, has_keys):
+        settings = {"modes": {}, "placements": {}, "typed": {}, setting: values}
+        identity = file.record_keyspaces(file.start("c", "n1", "l", NOW_MS), lambda name: has_keys, **settings)
+        assert identity == file.read()
+        return getattr(identity, setting)
+
+    assert restart_with({"a": default, "b": other}, has_keys=False) == stored
+    assert restart_with({"a": default}, has_keys=True) == restart_with({"b": other}, has_keys=True) == stored
+    with pytest.raises(ConfigError, match=f"keyspace a has data .*{from_default}"):
+        restart_with({"a": other}, has_keys=True)
+    with pytest.raises(ConfigError, match=f"keyspace b has data .*{from_other}"):
+        restart_with({"b": default}, has_keys=True)
+    assert list(restart_with({"a": other, "b": default}, has_keys=False)) == ["a"]
 
 
 def test_failed_start_on_a_full_disk_does_not_mark_the_directory_as_a_copy(tmp_path: Path) -> None:
