@@ -511,6 +511,11 @@ class Node:
         """Whether the node still queues client requests because it is connecting to the other members."""
         return self._admission.is_starting
 
+    @property
+    def raft_mode(self) -> Mode | None:
+        """The running mode that uses Raft groups, if there is one. A cluster cannot have two."""
+        return next((mode for name, mode in self.modes.items() if self.capabilities[name].uses_raft_groups), None)
+
     def pending(self) -> int:
         """Return the number of client operations in flight in all modes."""
         return self._admission.pending() + sum(mode.pending() for mode in self.modes.values())

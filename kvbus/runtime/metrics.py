@@ -164,11 +164,9 @@ class NodeCollector(Collector):
             "Unix time at which the last complete backup began, or 0 if none has completed since the node started.",
             value=metrics.last_backup_ms / 1e3,
         )
-        if (mode := node.modes.get("cp")) is not None:
+        if (mode := node.raft_mode) is not None:
             yield from _raft(mode.status())
-        for name, mode in node.modes.items():
-            if node.capabilities[name].uses_raft_groups:
-                yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
+            yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
         yield CounterMetricFamily(
             "kvbus_peer_protocol_errors",
             "Peer frames that violated the protocol.",
@@ -255,7 +253,9 @@ def _background_metric(node: Node) -> Metric:
 
 
 def _raft(status: Mapping[str, int]) -> Iterable[Metric]:
-    """Yield the metrics of this node's Raft groups, which serve the CP keyspaces."""
+    """Yield the metrics of this node's Raft groups, if their mode reports the statistics of the CP mode."""
+    if not status.keys() >= {"groups", "groups_without_leader", "leaders", "leader_changes_total", "pending_proposals"}:
+        return
     groups = status["groups"]
     yield GaugeMetricFamily("kvbus_raft_groups", "Raft groups that this node is a member of.", value=groups)
     has_leader = groups - status["groups_without_leader"]

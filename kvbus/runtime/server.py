@@ -333,8 +333,8 @@ def _readiness(config: NodeConfig, node: Node, transport: ZmqTransport) -> tuple
         details["lacks_data"] = True
     if not_reached_by := transport.not_reached_by():
         details |= {"not_reached_by": not_reached_by, "warnings": address_warnings(config)}
-    if (mode := node.modes.get("cp")) is not None:
-        status = mode.status()
+    status = {} if (mode := node.raft_mode) is None else mode.status()
+    if status.keys() >= {"groups_without_leader", "learners"}:
         details |= {"partitions_without_leader": status["groups_without_leader"], "learner_of": status["learners"]}
     if reasons := node.unready_reasons():
         details["reasons"] = reasons

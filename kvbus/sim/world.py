@@ -463,8 +463,8 @@ class World:
         self.timeline.run(_SETTLE_SECONDS, until=lambda: self.is_linked() and not self._has_learners())
 
     def _has_learners(self) -> bool:
-        modes = [process.node.modes.get("cp") for process in self.processes.values()]
-        return any(mode is not None and mode.status()["learners"] for mode in modes)
+        modes = [process.node.raft_mode for process in self.processes.values()]
+        return any(mode is not None and mode.status().get("learners") for mode in modes)
 
     def open_shell(
         self, *nodes: str, routing: Routing = "direct", beside: str | None = None, packing: bool = True

@@ -9,6 +9,7 @@ from typing import cast
 from rich.console import Console
 
 from kvbus.cli.demo.results import DemoFailed, Measurement, check
+from kvbus.cli.status.survey import NodeReport
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
@@ -62,7 +63,7 @@ def _refusal(client: Client) -> str:
 
 def _wait_until_handed_over(clients: Sequence[Client]) -> None:
     deadline = monotonic() + _TIMEOUT_SECONDS
-    while any(cast("int", client.stats()["ap_fallback_partitions"]) for client in clients):
+    while any(NodeReport(stats=cast("dict[str, int]", each.stats())).holds_replicas_of_others for each in clients):
         if monotonic() > deadline:
             raise DemoFailed(f"demo check failed: hinted handoff finishes within {_TIMEOUT_SECONDS:.0f} s")
         sleep(_POLL_SECONDS)

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 _HIDDEN_IF_UNIFORM = ("dc", "rack", "weight", "epoch")
 """Columns that are hidden when all nodes have the same value."""
 _GUARANTEE_COLUMNS = ("a read sees", "without a quorum")
-_AWAITED = "ap_collection_waits_for_"
 
 
 def status(
@@ -90,15 +89,13 @@ def _row(node: NodeView, report: NodeReport) -> list[str | Text]:
     from rich.text import Text
 
     state = member_state(node, report)
-    records, leads, epoch = (
-        str(report.stats.get(stat, "")) for stat in ("engine_keys", "cp_leaders", "topology_epoch")
-    )
+    records, epoch = (str(report.stats.get(stat, "")) for stat in ("engine_keys", "topology_epoch"))
     return [
         f"{node.name} (witness)" if node.is_witness else node.name,
         Text(state.name, STYLES[state.tone]),
         "" if node.is_witness else records,
         "" if report.disk_used_bytes is None else size_text(report.disk_used_bytes),
-        leads,
+        "" if report.groups_led is None else str(report.groups_led),
         node.dc,
         node.rack,
         f"{node.weight:g}",
@@ -129,7 +126,7 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
         yield warning, "yellow"
     if any(node.is_witness for node in survey.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
-    if awaited := dict.fromkeys(name for report in survey.reports.values() for name in _awaited(report)):
+    if awaited := dict.fromkeys(name for each in survey.reports.values() for name in each.collection_waits_for):
         yield f"tombstones are kept until {names(list(awaited))} can confirm that no older version remains", ""
     if faults := _faults(survey):
         yield "injected faults (remove them with kvbus heal):", ""
@@ -181,10 +178,6 @@ def _draw_keyspaces(survey: Survey) -> None:
             print_styled(f"\nvalues can have {limit:,} bytes in {names([name])} (value_bytes)")
 
 
-def _awaited(report: NodeReport) -> list[str]:
-    return [key.removeprefix(_AWAITED) for key in report.stats if key.startswith(_AWAITED)]
-
-
 def _faults(survey: Survey) -> list[str]:
     return describe_faults([rule for report in survey.reports.values() for rule in report.rules])
 
@@ -225,9 +218,9 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "read_only": report.is_read_only if stats else None,
         "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
         "filling": report.is_rebuilding if stats else None,
-        "collection_waits_for": _awaited(report),
-        "leads": stats.get("cp_leaders"),
-        "partitions_without_leader": stats.get("cp_groups_without_leader"),
-        "learner": bool(stats.get("cp_learners")) if stats else None,
+        "collection_waits_for": report.collection_waits_for,
+        "leads": report.groups_led,
+        "partitions_without_leader": report.groups_without_leader,
+        "learner": report.is_learner if stats else None,
         "sees": {other.name: other.link for other in report.members},
     }

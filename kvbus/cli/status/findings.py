@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
-from kvbus.cli.status.survey import NodeReport, Survey, lost_links, skewed_clocks
+from kvbus.cli.status.survey import NodeReport, Survey, hint_holders, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, keyspace_capabilities
@@ -27,18 +27,6 @@ STYLES = {"good": "green", "warn": "yellow", "bad": "bold red"}
 _HUNG_ADVICE = "check its disk, and then restart or replace it"
 _FLAPPING_ADVICE = "it has failed repeatedly, so check its network, and its log for restarts"
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
-_STAT_MESSAGES = {
-    "engine_read_only": IS_READ_ONLY,
-    "engine_damaged_tables": "has corrupt tables, so other replicas serve those keys; see kvbus verify",
-    "cp_unrepairable_groups": "has corrupt CP data, and the other replicas are too far behind to repair it; see "
-    '"Corrupt data" in docs/operations/recovery.md',
-    "rolled_back": "has gone back in time, for example to a disk snapshot; it is being rebuilt, and /readyz says why",
-    "ap_filling": "had its data directory emptied or restored; it is rebuilding from all other owners of its keys",
-    "cp_learners": "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
-    "majority of the other nodes, or once all members are up",
-    "ap_fallback_partitions": "still holds replicas of partitions that have moved or whose owners were unreachable",
-}
-"""The message to report for each node statistic that is not zero."""
 
 
 class Finding(NamedTuple):
@@ -180,7 +168,7 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
             led = {partition for report in reports for partition in _led(report)}
             refused = {"reads and writes": len(owners) - len(led)}
             reason = "no majority of their replicas has a leader"
-            if any(node.is_witness and survey.reports[node.name].stats.get("cp_leaders") for node in survey.members):
+            if any(node.is_witness and survey.reports[node.name].groups_led for node in survey.members):
                 reason += (
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
@@ -250,8 +238,8 @@ def replica_set(row: Sequence[int], nodes: Sequence[Mapping[str, object]]) -> Re
 def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
     """Yield the remedy for each rebuild that a corrupt peer blocks, once that peer has nothing more to give."""
     for name, report in survey.reports.items():
-        peer = next((each for each in survey.reports if report.stats.get(f"ap_rebuild_blocked_by_{each}")), None)
-        if peer and not report.stats.get("cp_learners"):
+        peer = next((each for each in survey.reports if report.is_rebuild_blocked_by(each)), None)
+        if peer and not report.is_learner:
             yield Finding(
                 "copies",
                 name,
@@ -261,20 +249,37 @@ def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
             )
 
 
+def _data_problems(report: NodeReport) -> Iterator[str]:
+    if report.stats.get("engine_damaged_tables"):
+        yield "has corrupt tables, so other replicas serve those keys; see kvbus verify"
+    if report.has_unrepairable_groups:
+        yield (
+            "has corrupt CP data, and the other replicas are too far behind to repair it; see "
+            '"Corrupt data" in docs/operations/recovery.md'
+        )
+    if report.stats.get("rolled_back"):
+        yield "has gone back in time, for example to a disk snapshot; it is being rebuilt, and /readyz says why"
+    if report.is_rebuilding:
+        yield "had its data directory emptied or restored; it is rebuilding from all other owners of its keys"
+    if report.is_learner:
+        yield (
+            "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
+            "majority of the other nodes, or once all members are up"
+        )
+    if report.holds_replicas_of_others:
+        yield "still holds replicas of partitions that have moved or whose owners were unreachable"
+
+
 def _missing_replicas(survey: Survey) -> Iterator[Finding]:
     for node in survey.members:
-        hints = f"ap_pending_hints_for_{node.name}"
-        hint_holders = {name: count for name, report in survey.reports.items() if (count := report.stats.get(hints, 0))}
-        if hint_holders:
-            count = sum(hint_holders.values())
+        if holders := hint_holders(survey.reports, node.name):
+            count = sum(holders.values())
             keys = "a key" if count == 1 else f"up to {count:,} keys"
-            yield Finding(
-                "copies", node.name, f"{node.name} lacks {keys}, which {names(list(hint_holders))} will send it"
-            )
-        for stat, message in _STAT_MESSAGES.items():
-            if survey.reports[node.name].stats.get(stat):
-                about = "member" if stat == "engine_read_only" else "copies"
-                yield Finding(about, node.name, f"{node.name} {message}")
+            yield Finding("copies", node.name, f"{node.name} lacks {keys}, which {names(list(holders))} will send it")
+        report = survey.reports[node.name]
+        if report.is_read_only:
+            yield Finding("member", node.name, f"{node.name} {IS_READ_ONLY}")
+        yield from (Finding("copies", node.name, f"{node.name} {each}") for each in _data_problems(report))
     nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
     moves = moving_replicas(survey.topology)
     rebuilt = Counter(target for _, source, target in moves if source is None or nodes[source]["status"] == "gone")

@@ -6,6 +6,7 @@ import re
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
 
+from kvbus.cli.status.survey import NodeReport
 from kvbus.core.metrics import by_keyspace, stat_name
 
 WINDOW_SECONDS = 10.0
@@ -41,9 +42,9 @@ class StatsWindow:
         self.is_known = True
         self._samples.clear()
 
-    def was_nonzero(self, name: str) -> bool:
-        """Return whether the statistic ``name`` is non-zero in any sample of the window."""
-        return any(stats.get(name) for _, stats in self._samples)
+    def reports(self) -> list[NodeReport]:
+        """Return a report for each sample of the window."""
+        return [NodeReport(stats=stats) for _, stats in self._samples]
 
     def increase(self, name: str, seconds: float = WINDOW_SECONDS) -> int:
         """Return the increase of a counter during the last ``seconds``."""

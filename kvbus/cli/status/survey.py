@@ -14,6 +14,8 @@ from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.probation import culprits
 from kvbus.errors import ClientError, Unsupported
 
+REPAIRED_KEYS = "ap_repaired_keys_total"
+_AWAITED = "ap_collection_waits_for_"
 _MAX_THREADS = 16
 _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
@@ -42,6 +44,43 @@ class NodeReport:
     @property
     def is_rebuilding(self) -> bool:
         return bool(self.stats.get("ap_filling"))
+
+    @property
+    def is_learner(self) -> bool:
+        """Whether the node has lost its voting record or its data in a Raft group."""
+        return bool(self.stats.get("cp_learners"))
+
+    @property
+    def has_unrepairable_groups(self) -> bool:
+        return bool(self.stats.get("cp_unrepairable_groups"))
+
+    @property
+    def holds_replicas_of_others(self) -> bool:
+        return bool(self.stats.get("ap_fallback_partitions"))
+
+    @property
+    def is_repairing(self) -> bool:
+        return bool(self.stats.get("ap_open_exchanges"))
+
+    @property
+    def groups_led(self) -> int | None:
+        return self.stats.get("cp_leaders")
+
+    @property
+    def groups_without_leader(self) -> int | None:
+        return self.stats.get("cp_groups_without_leader")
+
+    @property
+    def collection_waits_for(self) -> list[str]:
+        """The members that have yet to confirm that this node may remove its tombstones."""
+        return [name.removeprefix(_AWAITED) for name in self.stats if name.startswith(_AWAITED)]
+
+    def pending_hints(self, member: str = "") -> int | None:
+        """Return the number of keys that the node has yet to send to ``member``, or by default to all members."""
+        return self.stats.get(f"ap_pending_hints_for_{member}" if member else "ap_pending_hints")
+
+    def is_rebuild_blocked_by(self, member: str) -> bool:
+        return bool(self.stats.get(f"ap_rebuild_blocked_by_{member}"))
 
     @property
     def flush_wait_seconds(self) -> int:
@@ -161,6 +200,11 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
         for other in by_node[worst]:
             lost[other].remove(worst)
     return by_node
+
+
+def hint_holders(reports: Mapping[str, NodeReport], member: str) -> dict[str, int]:
+    """Return the nodes that have keys to send to ``member``, with the number of those keys."""
+    return {name: count for name, report in reports.items() if (count := report.pending_hints(member))}
 
 
 def skewed_clocks(reports: Mapping[str, NodeReport]) -> dict[str, float]:

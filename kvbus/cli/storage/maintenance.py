@@ -16,11 +16,11 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target, connected_to
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, table
+from kvbus.cli.status.survey import REPAIRED_KEYS, NodeReport
 from kvbus.errors import ClientError, ConfigError
 
 Stats = Mapping[str, int]
 
-_REPAIRED = "ap_repaired_keys_total"
 _POLL_SECONDS = 0.1
 _MAX_THREADS = 16
 _MAX_FAILURES = 3
@@ -107,7 +107,7 @@ def repair(
 def is_repaired(before: Stats, now: Stats) -> bool:
     """Return whether no anti-entropy exchange is in progress."""
     del before
-    return now.get("ap_open_exchanges", 0) == 0
+    return not NodeReport(stats=now).is_repairing
 
 
 def is_flushed(before: Stats, now: Stats) -> bool:
@@ -225,7 +225,7 @@ def _draw_repair(jobs: Sequence[JobProgress]) -> None:
 
 
 def _sent(progress: JobProgress) -> int:
-    return (progress.after or progress.before).get(_REPAIRED, 0) - progress.before.get(_REPAIRED, 0)
+    return (progress.after or progress.before).get(REPAIRED_KEYS, 0) - progress.before.get(REPAIRED_KEYS, 0)
 
 
 def _change(progress: JobProgress, name: str) -> str:
@@ -256,7 +256,7 @@ def _as_map(progress: JobProgress) -> dict[str, object]:
         "failures": progress.failures,
         **(
             {"records_sent": _sent(progress), "unreached": list(progress.unreached)}
-            if _REPAIRED in progress.before
+            if REPAIRED_KEYS in progress.before
             else {}
         ),
         "before": _engine_only(progress.before),

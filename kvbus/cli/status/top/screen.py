@@ -12,11 +12,10 @@ from rich.text import Text
 from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
 from kvbus.cli.status.findings import IS_READ_ONLY, STYLES, link_findings, member_state, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
-from kvbus.cli.status.survey import NodeReport
+from kvbus.cli.status.survey import REPAIRED_KEYS, NodeReport, hint_holders
 from kvbus.cli.status.top.load import refusal_note
 from kvbus.store.disk_reserve import disk_usage
 
-_SENT = "ap_repaired_keys_total"
 _BAD, _BUSY, _GOOD = STYLES["bad"], STYLES["warn"], STYLES["good"]
 _FULL = 0.7
 
@@ -65,8 +64,8 @@ def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
         _milliseconds(window.latency_ms(0.99)),
         _share(window.per_second("loop_busy_ms_total")),
         "witness" if is_witness else _number(stats.get("engine_keys")),
-        _number(stats.get("ap_pending_hints")),
-        _number(window.per_second(_SENT)),
+        _number(NodeReport(stats=stats).pending_hints()),
+        _number(window.per_second(REPAIRED_KEYS)),
     ]
 
 
@@ -74,26 +73,26 @@ def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> lis
     """Describe unavailable nodes, high disk usage, pending hints and repairs."""
     notes: list[RenderableType] = []
     repaired: list[str] = []
+    reports = {name: NodeReport(stats=window.stats) for name, window in windows.items()}
+    recent = {name: window.reports() for name, window in windows.items()}
     for node in nodes:
-        node_window, hints = windows[node.name], f"ap_pending_hints_for_{node.name}"
-        report = NodeReport(stats=node_window.stats)
+        report = reports[node.name]
         if problem := member_state(node, report).problem:
             notes.append(Text(f"{node.name} {problem}.", _BAD))
         if report.is_read_only:
             notes.append(Text(f"{node.name} {IS_READ_ONLY}.", _BAD))
-        elif (disk := disk_usage(node_window.stats)) >= _FULL:
+        elif (disk := disk_usage(report.stats)) >= _FULL:
             notes.append(Text(f"{node.name} uses {disk:.0%} of its available disk space.", _BUSY))
-        hint_holders = {name: count for name, window in windows.items() if (count := window.stats.get(hints, 0))}
-        if hint_holders:
-            waiting = f"Up to {sum(hint_holders.values()):,} keys wait for {node.name}"
-            notes.append(Text(f"{waiting}; {names(list(hint_holders))} will send them when it is back.", _BUSY))
+        if holders := hint_holders(reports, node.name):
+            waiting = f"Up to {sum(holders.values()):,} keys wait for {node.name}"
+            notes.append(Text(f"{waiting}; {names(list(holders))} will send them when it is back.", _BUSY))
         if report.is_rebuilding:
             notes.append(Text(f"{node.name} has a new data directory and is rebuilding from the other owners.", _BUSY))
-        if node_window.was_nonzero("ap_filling") or (
-            node_window.stats and any(window.was_nonzero(hints) for window in windows.values())
-        ):
+        had_hints = any(each.pending_hints(node.name) for samples in recent.values() for each in samples)
+        if any(each.is_rebuilding for each in recent[node.name]) or (report.stats and had_hints):
             repaired.append(node.name)
-    sent = {name: count for name, window in windows.items() if [name] != repaired and (count := window.increase(_SENT))}
+    senders = [name for name in windows if [name] != repaired]
+    sent = {name: count for name in senders if (count := windows[name].increase(REPAIRED_KEYS))}
     if sent:
         whom = f"Repairing {names(repaired)}" if repaired else "Repairing"
         records = f"{sum(sent.values()):,} missing records in the last {WINDOW_SECONDS:.0f} s"
