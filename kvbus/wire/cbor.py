@@ -2,7 +2,10 @@
 
 The decoder rejects duplicate keys, nesting deeper than 16, keys that are neither text nor bytes, and trailing bytes. It
 accepts only the tags that restate a type of the protocol, and it never produces more data than the body contains.
-A node counts the items of a large request before it decodes them.
+
+A decoded item can cost 70 times its encoded size, so the size limit does not bound the cost of a refusal. Only members
+and fields are numerous in a valid request. :func:`decode_large_map` therefore checks their form without decoding them,
+and limits the number of all other items.
 
 Source: RFC 8949; PROTOCOL.md, "Body" and "Limits and safety".
 """
@@ -10,13 +13,13 @@ Source: RFC 8949; PROTOCOL.md, "Body" and "Limits and safety".
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache, partial
 from io import BytesIO
-from itertools import chain
+from itertools import chain, count, pairwise
 from struct import Struct
 from threading import local
-from typing import Any
+from typing import Any, NamedTuple
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
@@ -25,12 +28,13 @@ from kvbus.errors import TooLarge
 __all__ = [
     "ARRAY",
     "BYTES",
+    "LARGE_BYTES",
     "MAX_DEPTH",
     "MAX_ITEMS",
-    "MAX_TYPED_ITEMS",
     "NUMBER",
     "CborError",
-    "check_items",
+    "DeferredArray",
+    "decode_large_map",
     "decode_map",
     "dumps",
     "head",
@@ -38,16 +42,16 @@ __all__ = [
 ]
 
 MAX_DEPTH = 16
-MAX_ITEMS = 1 << 18
-"""The limit for a request without sets and maps. A body of at most this many bytes therefore needs no check."""
-MAX_TYPED_ITEMS = 1 << 21
-"""The limit for a write to a typed keyspace. 1,024 maps of the default maximum size have up to 1.8 million items."""
-_MAX_OTHER_ITEMS = 80_000
-"""The limit on items that are not flat. A body has room for 65,000 long strings."""
-_MAX_ARRAY_ITEMS = 1 << 19
-"""The largest set that a put may contain has 460,000 members."""
-_RUN_ITEMS = 16
-_TEXT = 0x60
+LARGE_BYTES = 1 << 18
+"""A body of at most this many bytes is cheap to decode, whatever it contains."""
+MAX_ITEMS = 1 << 17
+"""The limit on the items of a larger request, without members and fields. A watch may name 65,536 partitions."""
+_SLICE_BYTES = 1 << 14
+_RUN_LENGTHS = (64, 16, 4, 1)
+_LONG_BYTES = 256
+_DEFERRED_TAG = 0xFFFF
+"""The placeholder of a deferred array. IANA reserves this tag as invalid."""
+_TEXT, _MAP, _TAG, _BREAK = 0x60, 0xA0, 0xC0, b"\xff"
 
 # cbor2 decodes these tags itself and never passes them to tag_hook, so each needs a decoder that rejects it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
@@ -95,28 +99,28 @@ _ACCEPTED_TAGS: dict[int, Callable[[object, bool], object]] = {
 class _Decoders(local):
     """One reusable decoder per thread. Creating a decoder costs more than decoding a small body."""
 
-    def __init__(self) -> None:
+    def __init__(self, tags: Mapping[int, Callable[[Any, bool], object]]) -> None:
         self.decoder = CBORDecoder(
             BytesIO(),
             tag_hook=_refuse_tag,
-            semantic_decoders={**dict.fromkeys(_BUILT_IN_TAGS, _refuse_value), **_ACCEPTED_TAGS},
+            semantic_decoders={**dict.fromkeys(_BUILT_IN_TAGS, _refuse_value), **tags},
             max_depth=MAX_DEPTH,
             allow_duplicate_keys=False,
             strict_hashable_types=True,
         )
 
 
-_decoders = _Decoders()
+_decoders = _Decoders(_ACCEPTED_TAGS)
 
 
-def decode_map(body: bytes) -> dict[str, object]:
+def decode_map(body: bytes, decoders: _Decoders = _decoders) -> dict[str, object]:
     """Decode one CBOR map with text keys. Byte-string keys are converted to text.
 
     Raises:
         CborError: The body is not a single strict CBOR map.
     """
     stream = BytesIO(body)
-    decoder = _decoders.decoder
+    decoder = decoders.decoder
     decoder.fp = stream
     try:
         decoded: dict[Any, object] = decoder.decode()
@@ -142,45 +146,164 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
     return texts
 
 
-def check_items(body: bytes, max_items: int) -> None:
-    """Count the items of a body that may be malformed. An item that is not flat may count as up to 17.
+class DeferredArray(NamedTuple):
+    """A well-formed array of members or fields that is still encoded. ``cuts`` divides it into slices of ``body``."""
 
-    A decoded item can cost 70 times its encoded size, so the size limit does not bound the cost of a refusal. Only the
-    items that make up sets and maps are numerous in a valid request. These *flat* items are short byte strings, null
-    and the heads of pairs. A pattern skips them several times faster than the decoder creates them.
+    body: bytes
+    cuts: list[int]
+    length: int
+
+    @property
+    def content_bytes(self) -> int:
+        """The size of the encoded items."""
+        return self.cuts[-1] - self.cuts[0]
+
+    def slices(self) -> Iterator[Any]:
+        """Decode the items, one list at a time."""
+        for start, end in pairwise(self.cuts):
+            yield decode_map(b"\xa1\x60\x9f%b\xff" % self.body[start:end])[""]
+
+
+def decode_large_map(body: bytes) -> dict[str, object]:
+    """Decode a request like :func:`decode_map`, but return its members and fields as a :class:`DeferredArray` each.
 
     Raises:
-        TooLarge: The body has too many items.
+        CborError: The body is not a single strict CBOR map.
+        TooLarge: The body has more than ``MAX_ITEMS`` other items.
     """
-    match_run, position, items, other_items, end = _run_pattern(), 0, 0, 0, len(body)
-    while position < end:
-        if run := match_run(body, position):
-            items += min(_RUN_ITEMS, run.end() - position)
-            position = run.end()
-        else:
-            items, other_items = items + 1, other_items + 1
-            major, size, position = body[position] & 0xE0, body[position] & 0x1F, position + 1
-            if size >= 24:
-                start, position = position, position + (1 << size - 24 if size < 28 else 0)
-                size = int.from_bytes(body[start:position])
-            if major in (BYTES, _TEXT):
-                position += size
-            elif major == ARRAY and size > _MAX_ARRAY_ITEMS:
-                break
-        if items > max_items or other_items > _MAX_OTHER_ITEMS:
-            break
-    else:
-        return
-    raise TooLarge("the request has too many CBOR items; send fewer keys, members or fields")
+    if isinstance(outline := _outline_of(body), Exception):
+        raise outline
+    if not outline.arrays:
+        return decode_map(body)
+    decoders = _Decoders({**_ACCEPTED_TAGS, _DEFERRED_TAG: lambda index, _: outline.arrays[index]})
+    return decode_map(b"".join([*outline.parts, body[outline.copied :]]), decoders)
+
+
+@lru_cache(maxsize=1)
+def _outline_of(body: bytes) -> _Outline | CborError | TooLarge:
+    """Return a body's outline or its error. The request queue and the parser both ask for it."""
+    outline = _Outline(body)
+    try:
+        end = outline.skip(0, 0, is_request=True)
+    except IndexError:
+        end = None
+    except (CborError, TooLarge) as error:
+        return error
+    return outline if end == len(body) else CborError("the body does not end where its map ends")
+
+
+class _Outline:
+    """Walks through a body and copies it to ``parts``, with a placeholder for each of its deferred ``arrays``."""
+
+    def __init__(self, body: bytes) -> None:
+        self._body, self._items_left = body, MAX_ITEMS
+        self.arrays: list[DeferredArray] = []
+        self.parts: list[bytes] = []
+        self.copied = 0
+
+    def skip(self, position: int, depth: int, *, is_request: bool = False) -> int:
+        """Return the end of the item at ``position``."""
+        body = self._body
+        self._items_left -= 1
+        if self._items_left < 0:
+            raise TooLarge("the request has too many CBOR items, or members or fields that are not byte strings")
+        major, size, position = _read_head(body, position)
+        if major in (BYTES, _TEXT) and size is not None:
+            return position + size
+        if not BYTES <= major <= _TAG:
+            return position
+        if depth > MAX_DEPTH or (major, size) == (_TAG, _DEFERRED_TAG):
+            raise CborError("the nesting is too deep" if depth > MAX_DEPTH else f"tag {size} is not allowed")
+        if major == _TAG:
+            return self.skip(position, depth + 1, is_request=is_request)
+        for _ in count() if size is None else range(size):
+            if size is None and body.startswith(_BREAK, position):
+                return position + 1
+            start, position = position, self.skip(position, depth + 1)
+            if major == _MAP:
+                name = body[_read_head(body, start)[2] : position]
+                position = self._defer(name, position, is_request) or self.skip(position, depth + 1)
+        return position
+
+    def _defer(self, name: bytes, start: int, is_edit: bool) -> int | None:
+        """Defer the value of the field ``name`` and return its end, if it is an array of members or of fields."""
+        if name not in (b"members", b"add", b"remove", b"fields"):
+            return None
+        body = self._body
+        major, size, position = _read_head(body, start + 3 * body.startswith(head(_TAG, 258), start))
+        if major != ARRAY:
+            return None
+        cuts, length = [position], 0
+        runs = _runs(body, position, len(body) if size is None else size, name == b"fields", allows_null=is_edit)
+        for run_length, position in runs:
+            length += run_length
+            if position - cuts[-1] > _SLICE_BYTES:
+                cuts.append(position)
+        if not (body.startswith(_BREAK, position) if size is None else length == size):
+            return None
+        self.parts += body[self.copied : start], head(_TAG, _DEFERRED_TAG), dumps(len(self.arrays))
+        self.arrays.append(DeferredArray(body, [*cuts, position], length))
+        self.copied = position + (size is None)
+        return self.copied
+
+
+def _runs(body: bytes, position: int, left: int, are_pairs: bool, *, allows_null: bool) -> Iterator[tuple[int, int]]:
+    """Yield the length and the end of each run of members or pairs, up to ``left`` items or an item of another form.
+
+    The patterns are five times faster than the decoder. They match only items whose strings are below 256 bytes.
+    """
+    patterns = _run_patterns(are_pairs, allows_null)
+    while True:
+        for length, match in patterns:
+            while left >= length and (run := match(body, position)):
+                left, position = left - length, run.end()
+                yield length, position
+        end = _pair_end(body, position, allows_null) if left and are_pairs else left and _string_end(body, position)
+        if end - position < _LONG_BYTES:
+            return
+        left, position = left - 1, end
+        yield 1, position
 
 
 @cache
-def _run_pattern() -> Callable[[bytes, int], re.Match[bytes] | None]:
-    tiny = b"|".join(rb"\x%02x.{%d}" % (BYTES + size, size) for size in range(24))
-    short = b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(256))
-    # Java's encoders give pairs an indefinite length, and JavaScript's encoders tag each byte string.
-    flat = rb"\x82|%b|\x58(?:%b)|\xf6|\xff|\x9f(?![\x80-\xbf\xff])|\xd8\x40(?=[\x40-\x5b])" % (tiny, short)
-    return re.compile(rb"(?:%b){1,%d}+" % (flat, _RUN_ITEMS), re.DOTALL).match
+def _run_patterns(
+    are_pairs: bool, allows_null: bool
+) -> list[tuple[int, Callable[[bytes, int], re.Match[bytes] | None]]]:
+    tiny = b"|".join(rb"\x%02x%b" % (BYTES + size, b"." * size) for size in range(24))
+    short = b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(_LONG_BYTES))
+    # A length may take more bytes than it needs. JavaScript's encoders tag each byte string, and Java's encoders give
+    # pairs an indefinite length.
+    heads = rb"\x58|\x59\0|\x5a\0{3}|\x5b\0{7}"
+    item = rb"%b|\xd8\x40(?:%b)|(?:%b|\xd8\x40(?:%b))(?:%b)" % (tiny, tiny, heads, heads, short)
+    if are_pairs:
+        pair = rb"(?:%b)(?:%b%b)" % (item, item, rb"|\xf6" * allows_null)
+        item = rb"\x82%b|\x9f%b\xff" % (pair, pair)
+    empty = rb"\x82\x40\x40" if are_pairs else rb"\x40"
+    return [(n, re.compile(rb"%b|(?:%b){%d}+" % (empty * n, item, n), re.DOTALL).match) for n in _RUN_LENGTHS]
+
+
+def _string_end(body: bytes, position: int) -> int:
+    """Return the end of the byte string at ``position``, or 0 if there is none."""
+    major, size, position = _read_head(body, position + 2 * body.startswith(b"\xd8\x40", position))
+    return position + size if major == BYTES and size is not None else 0
+
+
+def _pair_end(body: bytes, position: int, allows_null: bool) -> int:
+    """Return the end of the pair at ``position``, or 0 if there is none."""
+    major, size, position = _read_head(body, position)
+    if major != ARRAY or size not in (2, None) or not (position := _string_end(body, position)):
+        return 0
+    end = position + 1 if allows_null and body.startswith(b"\xf6", position) else _string_end(body, position)
+    return end if size else end + 1 if body.startswith(_BREAK, end) else 0
+
+
+def _read_head(body: bytes, position: int) -> tuple[int, int | None, int]:
+    """Return an item's major type, its size (None if it is indefinite) and the end of its head."""
+    major, size, position = body[position] & 0xE0, body[position] & 0x1F, position + 1
+    if size < 24:
+        return major, size, position
+    end = position + (1 << size - 24)
+    return (major, int.from_bytes(body[position:end]), end) if size < 28 else (major, None, position)
 
 
 def with_lists_of_one(fields: Mapping[str, object], name: str, lists: list[list[bytes]]) -> bytes:

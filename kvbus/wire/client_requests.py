@@ -35,7 +35,7 @@ from kvbus.core.typed.writes import INCREMENT, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownKeyspace, UnknownOp, Unsupported
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
-from kvbus.wire.cbor import MAX_ITEMS, MAX_TYPED_ITEMS, CborError, check_items, decode_map
+from kvbus.wire.cbor import LARGE_BYTES, CborError, decode_large_map, decode_map
 from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
@@ -45,8 +45,6 @@ __all__ = ["RequestParser", "ServedKeyspace"]
 
 # Queueing time is rounded down to this step, so that requests keep equal deadlines and can share columns.
 _WAIT_STEP_MS = 50
-# When load is shed, a body longer than this is not decoded to find its id.
-_DECODED_SHED_BYTES = MAX_ITEMS
 _KEY_ONLY_READS = frozenset(
     op for op, kind in KIND_OF.items() if kind in READS and OPERATIONS[op].arguments == ("key",)
 )
@@ -66,7 +64,7 @@ class RequestParser:
     ) -> None:
         self.keyspaces = keyspaces
         self._limits = limits
-        self._checked_bytes = min(MAX_ITEMS, limits.request_bytes)
+        self._checked_bytes = min(LARGE_BYTES, limits.request_bytes)
         self._wait_queue = wait_queue
         self._columns: dict[tuple[str, str, Options], RequestColumns] = {}
         # The columns of the previous request. They are cached because the next request usually joins the same columns.
@@ -115,8 +113,9 @@ class RequestParser:
             if len(body) > self._checked_bytes:
                 self._check_size(body)
                 request_id = request_fields.leading_id(body)
-                check_items(body, self._max_items(origin))
-            fields = decode_map(body)
+                fields = decode_large_map(body)
+            else:
+                fields = decode_map(body)
             request_id = request_fields.request_id(fields)
             named = fields.get("op")
             op = named if type(named) is str else request_fields.text(fields, "op")
@@ -145,19 +144,10 @@ class RequestParser:
         if len(body) > self._limits.request_bytes:
             raise TooLarge(f"a request body may have {self._limits.request_bytes} bytes, this one has {len(body)}")
 
-    def _max_items(self, origin: ClientOrigin | PeerOrigin) -> int:
-        """Return the limit on a request's items. It is higher for a sender that may write sets and maps."""
-        grant = origin.grant if type(origin) is ClientOrigin else None
-        may_write_typed = (grant is None or grant.role != "read") and any(
-            keyspace.typed and (grant is None or grant.keyspaces is None or name in grant.keyspaces)
-            for name, keyspace in self.keyspaces.items()
-        )
-        return MAX_TYPED_ITEMS if may_write_typed else MAX_ITEMS
-
     def shed(self, origin: ClientOrigin, body: bytes, error: Overloaded) -> None:
         """Reject a request with ``error``. Only its id is parsed."""
         request_id = request_fields.leading_id(body)
-        if request_id is None and len(body) <= _DECODED_SHED_BYTES:
+        if request_id is None and len(body) <= LARGE_BYTES:
             with suppress(CborError, ClientError):
                 request_id = request_fields.request_id(decode_map(body))
         self._refuse(origin, request_id, "?", error, body)
@@ -306,6 +296,10 @@ class RequestParser:
         if op == "mget":
             columns = self._column_for(call, name, options, keys)
         else:
+            contexts = request_fields.contexts(fields.get("ctxs"), count)
+            room = self._limits.reply_bytes // 2
+            if sum(map(len, filter(None, contexts))) > room:
+                raise TooLarge(f"the contexts of a batch may have {room} bytes together; send fewer keys")
             raw_values, from_peer = fields.get("values"), isinstance(origin, PeerOrigin)
             limits = keyspace.limits or self._limits
             if keyspace.typed:
@@ -313,10 +307,6 @@ class RequestParser:
                 values = request_fields.typed_values(raw_values, count, limits, max_bytes, from_peer=from_peer)
             else:
                 values = request_fields.values(raw_values, count, limits, from_peer=from_peer)
-            contexts = request_fields.contexts(fields.get("ctxs"), count)
-            room = self._limits.reply_bytes // 2
-            if sum(map(len, filter(None, contexts))) > room:
-                raise TooLarge(f"the contexts of a batch may have {room} bytes together; send fewer keys")
             columns = self._column_for(call, name, options, keys)
             call.written_values = values
             columns.values += values

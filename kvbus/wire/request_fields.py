@@ -14,11 +14,11 @@ from typing import cast
 
 from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.operations import TYPED_HINT
-from kvbus.core.typed.values import PLAIN, encode_value
+from kvbus.core.typed.values import PLAIN, encode_value, encoded_collection_bytes
 from kvbus.core.typed.writes import max_encoded_bytes
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
-from kvbus.wire.typed_fields import from_collection, read_edit
+from kvbus.wire.typed_fields import deferred_bytes, from_collection, read_edit, without_deferred
 
 _MAX_QUORUM, _MAX_NODE_INDEX = 255, 65_535
 _INVALID_QUORUM = f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes"
@@ -146,21 +146,24 @@ def typed_value(raw: object, limits: Limits, max_bytes: int | None = None) -> by
         return PLAIN + value(raw, limits)
     max_bytes = max_bytes or max_encoded_bytes(limits.collection_bytes)
     typed = from_collection(cast("dict[object, object]", raw))
-    return _within_limit(encode_value(typed), len(value(typed.value or b"", limits)), max_bytes, "a set or a map")
+    value(typed.value or b"", limits)
+    _check_size(encoded_collection_bytes(typed), max_bytes, "a set or a map")
+    return encode_value(typed)
 
 
 def edit(fields: Mapping[str, object], limits: Limits) -> bytes:
     """Return the encoded edit of an ``update``."""
-    return _within_limit(read_edit(fields).encode(), 0, max_encoded_bytes(limits.collection_bytes), "an update")
+    encoded = read_edit(fields).encode()
+    _check_size(len(encoded), max_encoded_bytes(limits.collection_bytes), "an update")
+    return encoded
 
 
-def _within_limit(encoded: bytes, plain_bytes: int, max_bytes: int, name: str) -> bytes:
-    if (size := len(encoded) - plain_bytes) > max_bytes:
+def _check_size(size: int, max_bytes: int, name: str) -> None:
+    if size > max_bytes:
         raise TooLarge(
             f"{name} may have {max_bytes} bytes, this one has {size}; send fewer members or fields"
             f"{raise_limit_advice(size)}"
         )
-    return encoded
 
 
 def typed_values(raw: object, count: int, limits: Limits, max_bytes: int, *, from_peer: bool) -> list[bytes | None]:
@@ -168,7 +171,16 @@ def typed_values(raw: object, count: int, limits: Limits, max_bytes: int, *, fro
     items = cast("list[bytes | None]", raw) if type(raw) is list else []
     if len(items) != count or (from_peer and not set(map(type, items)) <= _BYTES_OR_NONE):
         raise BadRequest(f"values must be an array of {count} values, one for each key")
-    return items if from_peer else [typed_value(item, limits, max_bytes) for item in items]
+    if from_peer:
+        return items
+    if dict not in map(type, cast("list[object]", items)) or not any(sizes := list(map(deferred_bytes, items))):
+        return [typed_value(item, limits, max_bytes) for item in items]
+    # Decoding all members and fields can take seconds, so look for a malformed value and an oversized one first.
+    for item in items:
+        typed_value(without_deferred(item), limits, max_bytes)
+    largest_first = sorted(range(count), key=sizes.__getitem__, reverse=True)
+    encoded = {index: typed_value(items[index], limits, max_bytes) for index in largest_first}
+    return [encoded[index] for index in range(count)]
 
 
 def values(raw: object, count: int, limits: Limits, *, from_peer: bool) -> list[bytes | None]:

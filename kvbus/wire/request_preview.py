@@ -16,8 +16,7 @@ from kvbus.core.request import DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS
 from kvbus.core.transaction import TXN
 from kvbus.errors import ClientError, TooLarge
 from kvbus.wire import request_fields
-from kvbus.wire.cbor import MAX_ITEMS, MAX_TYPED_ITEMS, CborError, check_items, decode_map
-from kvbus.wire.request_summary import summarize
+from kvbus.wire.cbor import LARGE_BYTES, CborError, decode_large_map, decode_map
 
 Preview = tuple[str, bool, int | None, int, bytes | None]
 """A request's keyspace, whether it writes, its number of keys, its deadline and its encoded id.
@@ -50,14 +49,7 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
             if _DEADLINE_FIELD not in body:
                 return name, write is not None, 1, DEFAULT_DEADLINE_MS, encoded_id
     try:
-        if len(body) > MAX_ITEMS:
-            check_items(body, MAX_ITEMS)
-        return _preview_of(decode_map(body), keyspaces)
-    except TooLarge:
-        # Only a write to a typed keyspace may have this many items, and decoding it twice would take too long.
-        named, _, keys = summarize(body)
-        deadline_ms = int.from_bytes(body[-2:]) if body[-15:-2] == _DEADLINE_AT_END else DEFAULT_DEADLINE_MS
-        return named if named and named in keyspaces else "", True, keys or 1, deadline_ms, None
+        return _preview_of(decode_large_map(body) if len(body) > LARGE_BYTES else decode_map(body), keyspaces)
     except (CborError, ClientError):
         return "", False, 1, MAX_DEADLINE_MS, None
 
@@ -79,9 +71,7 @@ def _preview_of(fields: dict[str, object], keyspaces: Container[str]) -> Preview
 def keys_in(body: bytes) -> list[bytes]:
     """Return the keys that a request names."""
     try:
-        if len(body) > MAX_ITEMS:
-            check_items(body, MAX_TYPED_ITEMS)
-        fields = decode_map(body)
+        fields = decode_large_map(body) if len(body) > LARGE_BYTES else decode_map(body)
     except (CborError, TooLarge):
         return []
     items = [fields.get("key")]

@@ -22,7 +22,13 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
         ClientError: The transaction is malformed or too large.
     """
     conditions = [_condition(item, limits) for item in _array(fields, "expect")]
-    writes = [_put(item, options, limits, typed) for item in _array(fields, "put")]
+    writes: list[tuple[bytes, Write]] = []
+    value_bytes = 0
+    for item in _array(fields, "put"):
+        writes.append(_put(item, options, limits, typed))
+        # Stop early, because encoding 16 MiB of sets and maps takes seconds.
+        if (value_bytes := value_bytes + len(writes[-1][1].value or b"")) > limits.transaction_bytes:
+            raise _too_many_bytes(f"at least {value_bytes}", limits)
     if not writes and (options.ttl_ms or options.keep_ttl):
         name = "ttl_ms" if options.ttl_ms else "keep_ttl"
         raise BadRequest(f"{name} applies only to puts, and this transaction has none; add a put or omit {name}")
@@ -38,12 +44,8 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
         raise BadRequest("a transaction needs at least one key in expect, put, delete or get")
     if len(keys) > MAX_KEYS:
         raise _too_many_keys(len(keys))
-    size = sum(map(len, keys)) + sum(len(write.value or b"") for _, write in writes)
-    if size > limits.transaction_bytes:
-        raise TooLarge(
-            f"a transaction may have {limits.transaction_bytes} bytes of keys and values, this one has {size}; "
-            f"{_SPLIT_ADVICE}"
-        )
+    if (size := sum(map(len, keys)) + value_bytes) > limits.transaction_bytes:
+        raise _too_many_bytes(str(size), limits)
     return Transaction(keys, expected, written, reads, request_fields.once(fields, "a transaction"))
 
 
@@ -61,6 +63,11 @@ def _array(fields: Mapping[str, object], name: str) -> list[object]:
 
 def _too_many_keys(count: int) -> TooLarge:
     return TooLarge(f"a transaction may have {MAX_KEYS} keys, this one has {count}; {_SPLIT_ADVICE}")
+
+
+def _too_many_bytes(size: str, limits: Limits) -> TooLarge:
+    limit = limits.transaction_bytes
+    return TooLarge(f"a transaction may have {limit} bytes of keys and values, this one has {size}; {_SPLIT_ADVICE}")
 
 
 def _condition(item: object, limits: Limits) -> tuple[bytes, int]:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TypeAlias, cast
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeAlias, cast
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import Edit
-from kvbus.errors import BadRequest
+from kvbus.errors import BadRequest, TooLarge
+from kvbus.wire.cbor import DeferredArray
 
 WireValue: TypeAlias = bytes | dict[str, object]
 """A plain value or a collection."""
 
 _PARTS = {"value", "members", "fields"}
+_MAX_MEMBERS, _MAX_FIELDS = 470_000, 300_000
+"""No put or update has room for more, whatever the keyspace's limit is."""
 
 
 def to_wire(typed: TypedValue) -> WireValue:
@@ -38,6 +41,23 @@ def from_collection(raw: Mapping[object, object]) -> TypedValue:
     return typed
 
 
+def deferred_bytes(raw: object) -> int:
+    """Estimate the stored size of a value's deferred arrays, in which each string has a length of four bytes."""
+    strings_per_item = {"members": 1, "fields": 2}
+    return sum(part.content_bytes + 3 * part.length * strings_per_item.get(name, 0) for name, part in _deferred(raw))
+
+
+def without_deferred(raw: object) -> object:
+    """Return a value in which at most one item stands for each deferred array."""
+    samples = {name: [[b"", b""] if name == "fields" else b""][: part.length] for name, part in _deferred(raw)}
+    return cast("dict[str, object]", raw) | samples if samples else raw
+
+
+def _deferred(raw: object) -> list[tuple[str, DeferredArray]]:
+    parts = cast("dict[str, object]", raw) if type(raw) is dict else {}
+    return [(name, part) for name, part in parts.items() if type(part) is DeferredArray]
+
+
 def read_edit(request: Mapping[str, object]) -> Edit:
     """Parse the arguments of an ``update``.
 
@@ -58,12 +78,16 @@ def read_edit(request: Mapping[str, object]) -> Edit:
 def _names(raw: object, name: str) -> list[bytes]:
     if raw is None:
         return []
+    if type(raw) is DeferredArray:
+        return list(_distinct(map(dict.fromkeys, raw.slices()), _MAX_MEMBERS))
     if type(raw) is not list or not {*map(type, cast("list[object]", raw))} <= {bytes}:
         raise BadRequest(f"{name} must be an array of byte strings")
     return cast("list[bytes]", raw)
 
 
 def _pairs(raw: object) -> dict[bytes, bytes | None]:
+    if type(raw) is DeferredArray:
+        return _distinct(raw.slices(), _MAX_FIELDS)
     pairs: dict[bytes, bytes | None] = {}
     for item in () if raw is None else cast("list[object]", raw) if type(raw) is list else [None]:
         match item:
@@ -72,3 +96,12 @@ def _pairs(raw: object) -> dict[bytes, bytes | None]:
             case _:
                 raise BadRequest("fields must be an array of [name, value], with byte strings")
     return pairs
+
+
+def _distinct(slices: Iterator[Any], max_items: int) -> dict[bytes, bytes | None]:
+    items: dict[bytes, bytes | None] = {}
+    for each in slices:
+        items.update(each)
+        if len(items) > max_items:
+            raise TooLarge(f"a set or a map may not have more than {max_items} items; send fewer members or fields")
+    return items

@@ -15,6 +15,7 @@ from kvbus.errors import WrongType
 
 PLAIN = b"\x00"
 COLLECTION = b"\x01"
+_EMPTY_COLLECTION_BYTES = len(COLLECTION + pack_column([None]) + 3 * pack_full_column([]))
 
 TypeName = Literal["none", "value", "set", "map", "mixed"]
 _ADVICE: Mapping[TypeName, str] = {
@@ -68,6 +69,12 @@ def encode_value(typed: TypedValue) -> bytes:
     names = sorted(typed.fields)
     columns = (sorted(typed.members), names, [typed.fields[name] for name in names])
     return COLLECTION + pack_column([typed.value]) + b"".join(map(pack_full_column, columns))
+
+
+def encoded_collection_bytes(typed: TypedValue) -> int:
+    """Return the size of a set's or a map's encoding without its plain value. This is cheaper than encoding it."""
+    columns = (typed.members, typed.fields, typed.fields.values())
+    return _EMPTY_COLLECTION_BYTES + sum(4 * len(column) + sum(map(len, column)) for column in columns)
 
 
 def decode_value(data: bytes) -> TypedValue:

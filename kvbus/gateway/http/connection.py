@@ -23,25 +23,7 @@ from kvbus.gateway.metrics import Metrics
 MAX_CONNECTIONS = 4096
 PATIENCE_SECONDS = 30.0
 """A connection is closed if it makes no progress from one check to the next. This is the time between checks."""
-MAX_BODY_CHUNKS = 32_768
-"""Parsing a chunk takes 10 µs, so a value of 1 MiB in chunks of one byte would take ten seconds."""
 _DRAIN_SECONDS = 5.0
-
-
-class _Parser(h11.Connection):
-    """h11's parser, with a limit on the chunks of a body."""
-
-    chunks = 0
-
-    def next_event(self) -> Any:
-        event = super().next_event()
-        if isinstance(event, h11.Request):
-            self.chunks = 0
-        elif isinstance(event, h11.Data):
-            self.chunks += event.chunk_start
-            if self.chunks > MAX_BODY_CHUNKS:
-                raise h11.RemoteProtocolError("too many chunks")
-        return event
 
 
 class HttpConnection(H11Protocol):
@@ -49,7 +31,6 @@ class HttpConnection(H11Protocol):
 
     def __init__(self, config: Config, state: ServerState, metrics: Metrics) -> None:
         super().__init__(config, state, {})
-        self.conn = self._parser = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._metrics = metrics
         self._progress = 0
         self._waited_at: tuple[int, int] | None = (0, 0)
@@ -84,8 +65,6 @@ class HttpConnection(H11Protocol):
         """Reject input that is not HTTP. uvicorn's own method fails if a response has already begun."""
         if self.conn.our_state is h11.IDLE and len(self.conn.trailing_data[0]) > MAX_HEAD_BYTES:
             self._refuse(Refused(431, "too_large", HEAD_TOO_LARGE))
-        elif self._parser.chunks > MAX_BODY_CHUNKS:
-            self._refuse(Refused(413, "too_large", f"a body may have {MAX_BODY_CHUNKS} chunks; send larger chunks"))
         else:
             self._refuse(Refused(400, "bad_request", "the request is not valid HTTP/1.1; check the scheme and port"))
 
@@ -125,6 +104,7 @@ async def serving(app: App, listener: socket.socket, tls: SSLContext | None) -> 
         access_log=False,
         proxy_headers=False,
         timeout_keep_alive=int(2 * PATIENCE_SECONDS),
+        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
     )
     config.load()
     state = ServerState()

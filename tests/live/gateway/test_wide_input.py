@@ -35,7 +35,6 @@ BODIES = {
     "tags": lambda: b"\x9f" + b"\xd8\x40\x40" * (ROOM // 3) + b"\xff",
     "map keys": lambda: b"\xbf" + b"".join(b"\x43%b\0" % n.to_bytes(3) for n in range(ROOM // 5)) + b"\xff",
     "string chunks": lambda: b"\x5f" + b"\x40" * ROOM + b"\xff",
-    "deep": lambda: b"\x81" * ROOM,
 }
 
 
@@ -94,6 +93,18 @@ def test_node_refuses_a_request(nodes, kind):
     assert (reply["id"], reply["error"]["code"]) == (7, "too_large")
 
 
+@pytest.mark.parametrize(
+    ("name", "item"), [("members", b"\x40"), ("members", b"\x42ab"), ("fields", b"\x82\x42ab\x40"), ("deep", b"\x81")]
+)
+def test_node_refuses_a_typed_batch_with_a_malformed_end(nodes, name, item):
+    length = ROOM // len(item) // 100 - 20
+    values = (b"\xa1" + cbor2.dumps(name) + head(ARRAY, length) + item * length) * 100 + b"\x05"
+    start = cbor2.dumps({"id": 7, "op": "mput", "keys": [b"k"] * 101, "values": None})[:-1]
+    with dealer(nodes.addresses[0]) as client, cheap(nodes.node("n1").pid):
+        client.send(start + head(ARRAY, 101) + values)
+        assert cbor2.loads(client.recv())["error"]["code"] == "bad_request"
+
+
 @pytest.mark.parametrize("item", [b"[],", b"0,", b"["])
 def test_node_refuses_the_frames_of_an_unknown_peer(nodes, item):
     with Client(nodes.addresses) as client:
@@ -134,15 +145,14 @@ def test_gateway_refuses_json_in_a_script(gateway, item):
         client.eval(script, 0, item)
 
 
-@pytest.mark.parametrize(
-    ("rest", "status"),
-    [(b"transfer-encoding: chunked\r\n\r\n" + b"1\r\na\r\n" * 40_000, 413), (b"a:\r\n" * 60_000 + b"\r\n", 431)],
-    ids=["chunks", "headers"],
-)
-def test_gateway_refuses_an_http_request(gateway, rest, status):
+def test_gateway_refuses_too_many_http_headers(gateway):
     pid, _, http = gateway
     with cheap(pid), http.raw() as raw, raw.makefile("rb") as response:
         with suppress(ConnectionError):
-            raw.sendall(b"PUT /v1/kv/default/k HTTP/1.1\r\nhost: localhost\r\n" + rest)
-        assert response.readline().split()[1] == b"%d" % status
-    assert http("PUT", "/v1/kv/default/k", iter([bytes(32)] * 32_768)).status == 204
+            raw.sendall(b"PUT /v1/kv/default/k HTTP/1.1\r\nhost: localhost\r\n" + b"a:\r\n" * 60_000 + b"\r\n")
+        assert response.readline().split()[1] == b"431"
+
+
+def test_value_may_arrive_in_tiny_chunks(gateway):
+    _, _, http = gateway
+    assert http("PUT", "/v1/kv/default/k", iter([b"a"] * 40_000)).status == 204

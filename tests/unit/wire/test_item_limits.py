@@ -4,16 +4,16 @@ import json
 import tracemalloc
 
 import pytest
+from cbor2 import CBORTag
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvbus.core.authorization import Grant
 from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
-from kvbus.errors import TooLarge
+from kvbus.core.typed.values import TypedValue, encode_value, encoded_collection_bytes
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from kvbus.wire.cbor import ARRAY, MAX_ITEMS, MAX_TYPED_ITEMS, check_items, dumps, head
+from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_ITEMS, DeferredArray, dumps, head
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import is_plausible_offer
 from kvbus.wire.request_preview import keys_in, preview
@@ -26,74 +26,114 @@ VALUES = st.recursive(
 )
 
 
-def served(is_typed):
-    return {"default": ServedKeyspace("cp", "rev", mode_plugin("cp").typed_operations, typed=is_typed)}
+STRINGS = st.binary(max_size=3) | st.sampled_from([23, 24, 255, 256, 300]).map(bytes)
+STRING_FORMS = [
+    dumps,
+    lambda string: dumps(CBORTag(64, string)),
+    lambda string: b"\x5a" + len(string).to_bytes(4) + string,
+    lambda string: b"\x5f" + dumps(string) + b"\xff",
+]
+ARRAY_FORMS = [
+    lambda items: head(ARRAY, len(items)) + b"".join(items),
+    lambda items: b"\x9f" + b"".join(items) + b"\xff",
+    lambda items: b"\xd9\x01\x02" + head(ARRAY, len(items)) + b"".join(items),
+]
 
 
-def refusals(body, *, is_typed=True, grant=None):
-    parser = RequestParser(served(is_typed), Limits())
-    parser.add(ClientOrigin(b"client", False, grant), body)
-    return [(call.id, call.error.code) for call in parser.drain_into(Tick(0, 0))]
+def parsed(body, *, is_typed=True):
+    """Return the values that a request writes, and its refusals."""
+    operations = mode_plugin("cp").typed_operations
+    parser, tick = RequestParser({"default": ServedKeyspace("cp", "rev", operations, is_typed)}, Limits()), Tick(0, 0)
+    parser.add(ClientOrigin(b"client", False), body)
+    refused = [(call.id, call.error.code) for call in parser.drain_into(tick)]
+    return [value for columns in tick.requests for value in columns.values], refused
 
 
-def count(value):
-    if isinstance(value, dict):
-        return 1 + len(value) + sum(map(count, value.values()))
-    return 1 + sum(map(count, value)) if isinstance(value, list) else 1
+def refusals(body, *, is_typed=True):
+    return parsed(body, is_typed=is_typed)[1]
 
 
-@given(VALUES)
-def test_count_is_never_too_low_and_has_a_bounded_excess(value):
-    check_items(dumps(value), 16 * count(value))
-    with pytest.raises(TooLarge):
-        check_items(dumps(value), count(value) - 1)
+def batch(values, last_field=b""):
+    start = dumps({"id": 7, "op": "mput", "keys": [b"%d" % number for number in range(len(values))]})[1:]
+    fields = start + dumps("values") + head(ARRAY, len(values)) + b"".join(values) + last_field
+    return (b"\xa5" if last_field else b"\xa4") + fields
 
 
-@given(st.binary(max_size=100).filter(lambda body: b"\x9a" not in body and b"\x9b" not in body))
-def test_no_input_has_more_items_than_bytes(body):
-    assert check_items(body, len(body)) is None
+@st.composite
+def typed_writes(draw):
+    """Draw an update or a batch in the forms of various encoders. It may be malformed."""
+    string, array = st.builds(lambda form, text: form(text), st.sampled_from(STRING_FORMS), STRINGS), ARRAY_FORMS
+    pair = st.builds(
+        lambda form, *items: form(items), st.sampled_from(array), string, st.one_of(string, st.just(b"\xf6"))
+    )
+    name = draw(st.sampled_from(["members", "add", "remove", "fields"]))
+    items = draw(st.lists(pair if name == "fields" else string, max_size=3)) * draw(st.sampled_from([1, 5, 70]))
+    field = dumps(name) + draw(st.sampled_from(array))(items + draw(st.lists(VALUES.map(dumps), max_size=1)))
+    if name != "members" and draw(st.booleans()):
+        body = b"\xa4" + dumps({"id": 7, "op": "update", "key": b"k"})[1:] + field
+    else:
+        body = batch([dumps(b"plain"), b"\xa1" + field, dumps({"members": [b"a"]})])
+    position = draw(st.integers(0, len(body)))
+    return draw(st.sampled_from([body, body, body[:position], body[:position] + b"\x41" + body[position + 1 :]]))
 
 
-@settings(max_examples=5, deadline=None)
-@given(VALUES.map(dumps).filter(lambda item: len(item) < 30), st.sampled_from([b"\x9f", b"\xbf", b"\x5f", b"\x82"]))
+@settings(max_examples=60, deadline=None)
+@given(typed_writes())
+def test_large_request_is_read_like_a_small_one(body):
+    values, refused = parsed(body)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvbus.wire.client_requests.LARGE_BYTES", 0)
+        patch.setattr("kvbus.wire.cbor._SLICE_BYTES", 30)
+        assert parsed(body) == (values, refused)
+
+
+@given(st.none() | STRINGS, st.frozensets(STRINGS, min_size=1), st.dictionaries(STRINGS, STRINGS))
+def test_size_of_a_collection_is_that_of_its_encoding(value, members, fields):
+    typed = TypedValue(value, members, fields)
+    assert encoded_collection_bytes(typed) == len(encode_value(typed)) - len(value or b"")
+
+
+@settings(max_examples=3, deadline=None)
+@given(VALUES.map(dumps).filter(lambda item: len(item) < 30), st.sampled_from([b"\x9f", b"\xbf", b"\x5f"]))
 def test_any_item_repeated_too_often_is_refused_with_the_id(item, container):
-    assert refusals(START + container + item * MAX_ITEMS + b"\xff", is_typed=False) == [(7, "too_large")]
+    assert refusals(START + container + item * LARGE_BYTES + b"\xff", is_typed=False) == [(7, "too_large")]
 
 
 def test_wide_request_is_never_decoded():
     body = START + head(ARRAY, 6_000_000) + b"\x80" * 6_000_000
     tracemalloc.start()
     try:
-        assert preview(body, ["default"])[:3] == ("default", True, 1)
+        assert preview(body, ["default"])[:3] == ("", False, 1)
         assert (keys_in(body), refusals(body)) == ([], [(7, "too_large")])
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()
 
 
+def test_members_and_fields_have_no_limit_of_their_own():
+    many_members = b"\xa1" + dumps("members") + head(ARRAY, 2100) + head(BYTES, 0) * 2100
+    assert parsed(batch([many_members] * 1024)) == ([encode_value(TypedValue(members=frozenset([b""])))] * 1024, [])
+    for value in ({"members": [CBORTag(64, b"a")] * 2 * MAX_ITEMS}, {"fields": [[b"a", b""]] * MAX_ITEMS}):
+        assert refusals(START.replace(b"\xa3", b"\xa4") + dumps(value) + dumps({"key": b"k"})[1:]) == []
+
+
 @pytest.mark.parametrize(
-    ("is_typed", "grant", "is_accepted"),
+    ("last_value", "last_field", "code"),
     [
-        (True, None, True),
-        (True, Grant("shop", "write", ["default"]), True),
-        (True, Grant("shop", "write", ["other"]), False),
-        (True, Grant("shop", "read"), False),
-        (False, None, False),
+        (5, b"", "bad_request"),
+        ({"fields": [[b"a", None]]}, b"", "bad_request"),
+        ({"members": [b"a"], "value": 5}, b"", "bad_request"),
+        ({"members": [number.to_bytes(2) for number in range(12_000)]}, b"", "too_large"),
+        (b"", dumps({"ttl_ms": "soon"})[1:], "bad_request"),
+        (b"", dumps({"ctxs": False})[1:], "bad_request"),
     ],
 )
-def test_only_a_writer_of_a_typed_keyspace_may_send_many_members(is_typed, grant, is_accepted):
-    body = dumps({"id": 7, "op": "put", "key": b"k", "value": {"members": [b"a"] * MAX_ITEMS}})
-    assert refusals(body, is_typed=is_typed, grant=grant) == ([] if is_accepted else [(7, "too_large")])
-
-
-def test_largest_valid_requests_are_within_the_limits():
-    largest_map = {"fields": [[b"ab", b""]] * ((3 << 20) // 10)}
-    full_maps = [{"fields": [[b"ab", b""]] * (10_240 // 18)}] * 1024
-    long_values = [{"fields": [[bytes(16), bytes(256)]] * 58}] * 1024
-    for value in ({"members": [b"abc"] * 460_000}, largest_map, full_maps, long_values):
-        assert check_items(dumps({"id": 1, "keys": [bytes(300)] * 1024, "values": value}), MAX_TYPED_ITEMS) is None
-    batch = {"id": 1, "keys": [bytes(1024)] * 1024, "values": [bytes(10_240)] * 1024, "ctxs": [bytes(300)] * 1024}
-    assert check_items(dumps(batch), MAX_ITEMS) is None
+def test_batch_is_refused_before_its_valid_sets_are_decoded(last_value, last_field, code, monkeypatch):
+    decoded, slices = [], DeferredArray.slices
+    monkeypatch.setattr(DeferredArray, "slices", lambda array: decoded.append(array.length) or slices(array))
+    valid = dumps({"members": [number.to_bytes(2) for number in range(1000)]})
+    assert refusals(batch([valid] * 100 + [dumps(last_value)], last_field)) == [(7, code)]
+    assert 1000 not in decoded
 
 
 def test_offered_topology_may_grow_but_not_without_bound():
