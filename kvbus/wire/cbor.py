@@ -175,7 +175,7 @@ def decode_large_map(body: bytes) -> dict[str, object]:
         raise outline
     if not outline.arrays:
         return decode_map(body)
-    decoders = _Decoders({**_ACCEPTED_TAGS, _DEFERRED_TAG: lambda index, _: outline.arrays[index]})
+    decoders = _Decoders({**_ACCEPTED_TAGS, _DEFERRED_TAG: outline.array_at})
     return decode_map(b"".join([*outline.parts, body[outline.copied :]]), decoders)
 
 
@@ -200,6 +200,10 @@ class _Outline:
         self.arrays: list[DeferredArray] = []
         self.parts: list[bytes] = []
         self.copied = 0
+
+    def array_at(self, index: int, immutable: bool) -> DeferredArray:
+        """Decode a placeholder."""
+        return self.arrays[index]
 
     def skip(self, position: int, depth: int, *, is_request: bool = False) -> int:
         """Return the end of the item at ``position``."""

@@ -173,12 +173,12 @@ def typed_values(raw: object, count: int, limits: Limits, max_bytes: int, *, fro
         raise BadRequest(f"values must be an array of {count} values, one for each key")
     if from_peer:
         return items
-    if dict not in map(type, cast("list[object]", items)) or not any(sizes := list(map(deferred_bytes, items))):
+    if dict not in map(type, cast("list[object]", items)) or not any(map(deferred_bytes, items)):
         return [typed_value(item, limits, max_bytes) for item in items]
     # Decoding all members and fields can take seconds, so look for a malformed value and an oversized one first.
     for item in items:
         typed_value(without_deferred(item), limits, max_bytes)
-    largest_first = sorted(range(count), key=sizes.__getitem__, reverse=True)
+    largest_first = sorted(range(count), key=lambda index: deferred_bytes(items[index]), reverse=True)
     encoded = {index: typed_value(items[index], limits, max_bytes) for index in largest_first}
     return [encoded[index] for index in range(count)]
 
