@@ -39,24 +39,26 @@ _SECRETS = (
     # The password of a URL
     r"(?<=://)[^\s/:]*:\S+(?=@)|(?<=password=)[^&\s]+",
 )
+_MAY_HOLD_SECRET = re.compile(r"\S{38}|secret = |password|://").search
+"""A cheap test, because every conflict and every refusal creates an error."""
 
 
 def without_secrets(text: str) -> str:
     """Return a message without the credentials that it quotes from a setting into which they were put by mistake."""
-    for pattern in _SECRETS:
+    for pattern in _SECRETS if _MAY_HOLD_SECRET(text) else ():
         text = re.sub(pattern, "***", text)
     return text
 
 
 class KvbusError(Exception):
-    """The base class of all exceptions that kvbus raises deliberately."""
+    """The base class of all exceptions that kvbus raises deliberately. Their messages never show a secret."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(without_secrets(each) if isinstance(each, str) else each for each in args))
 
 
 class ConfigError(KvbusError):
     """A setting, a command-line argument or a data directory is invalid. The message says how to fix it."""
-
-    def __init__(self, *args: object) -> None:
-        super().__init__(*(without_secrets(each) if isinstance(each, str) else each for each in args))
 
 
 class CorruptionError(KvbusError):
@@ -112,7 +114,7 @@ class ClientError(KvbusError):
         self, message: str, *, definite: bool | None = None, details: Mapping[str, object] | None = None
     ) -> None:
         super().__init__(message)
-        self.message = message
+        self.message: str = self.args[0]
         self.definite = self.definite_by_default if definite is None else definite
         self.details: dict[str, object] = dict(details or {})
 

@@ -226,10 +226,13 @@ def wrong_type(name: str, value: object) -> TypeError:
 
 def default_params(keyspace: str, deadline_ms: int) -> RequestParams:
     """Return a client's default request parameters. Invalid arguments raise as in :func:`resolve_params`."""
-    # int() lets callers pass the timeout as a float.
-    return resolve_params(
-        RequestParams(keyspace, int(deadline_ms), NO_OPTIONS), {"keyspace": keyspace}, READ_OPTIONS, "Client"
-    )
+    try:
+        # int() lets callers pass the timeout as a float or as text.
+        params = RequestParams(keyspace, int(deadline_ms), NO_OPTIONS)
+    except ValueError:
+        # Python's own message would quote the value, which may be a misplaced secret.
+        raise ValueError("deadline_ms must be a number of milliseconds") from None
+    return resolve_params(params, {"keyspace": keyspace}, READ_OPTIONS, "Client")
 
 
 def bytes_only(value: object, name: str) -> bytes:

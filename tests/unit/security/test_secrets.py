@@ -1,5 +1,6 @@
 """Credentials can be given as text, and no message shows a secret, whichever setting it was put into."""
 
+import inspect
 import traceback
 from base64 import b64encode
 from random import Random
@@ -80,6 +81,27 @@ def test_error_of_a_command_hides_the_secret(words):
         result = CliRunner().invoke(app, [word.replace("TEXT", text) for word in words])
         assert result.exit_code
         assert_hidden(secret, result.output)
+
+
+@pytest.mark.kvbus(mode="sim", nodes=1)
+@pytest.mark.parametrize("option", ["keyspace", "cl", "r", "deadline_ms", "ttl_ms", "ctx"])
+def test_error_of_a_call_hides_the_secret(kvbus_cluster, option):
+    secret, texts = forms(0)
+    for text in texts:
+        with pytest.raises((KvbusError, TypeError)) as raised:
+            kvbus_cluster.client().put("k", "v", **{option: text})
+        assert_hidden(secret, "".join(traceback.format_exception(raised.value)) + repr(vars(raised.value)))
+
+
+@pytest.mark.parametrize("setting", inspect.signature(Client).parameters)
+def test_every_setting_of_a_client_hides_the_secret(setting):
+    secret, texts = forms(0)
+    for text in texts:
+        try:
+            with Client(**{"addresses": "127.0.0.1:1", setting: text}) as client:
+                assert_hidden(secret, repr(client))
+        except (KvbusError, TypeError, ValueError) as error:
+            assert_hidden(secret, "".join(traceback.format_exception(error)))
 
 
 def test_file_in_base64_is_hidden():
