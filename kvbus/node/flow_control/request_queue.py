@@ -33,6 +33,7 @@ MAX_REQUESTS = 16_384
 MAX_BYTES = 64 << 20
 RESERVED_REQUESTS = 8
 RESERVED_BYTES = 1 << 20
+_FLOOD_REQUESTS = 1024
 TICK_COST = 256
 """The cost of the requests that start in one tick.
 
@@ -117,6 +118,11 @@ class RequestQueue:
         self._room -= cost
         self._is_open = self._room > 0
         return True
+
+    def has_backlog_of(self, origin: ClientOrigin) -> bool:
+        """Return whether a client has far more requests queued than a light client ever has."""
+        count, used_bytes = self._usage.get(origin.routing_id, (0, 0))
+        return count > _FLOOD_REQUESTS or (count > RESERVED_REQUESTS and used_bytes > RESERVED_BYTES)
 
     def finish(self, calls: Sequence[Call], now: float) -> None:
         """Record that ``calls`` have been answered."""

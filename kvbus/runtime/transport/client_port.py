@@ -112,7 +112,7 @@ class ClientPort:
         return False
 
     def _receive_one(self, may_throttle: bool = False) -> None:
-        """Pass the next message to the queue. If ``may_throttle``, throttle its client if the request is refused."""
+        """Pass the next message to the queue. If ``may_throttle``, throttle its client unless that client is light."""
         receive = self._socket.recv
         routing_id = receive(_NOBLOCK)
         # A ROUTER always delivers a frame after the routing id. ``frame.more`` is cheaper than getsockopt.
@@ -123,11 +123,14 @@ class ClientPort:
                 return
             origin, body = request
         is_rejected = self._unread_replies.slow_readers and self._reject_if_not_reading(origin, body)
-        if not is_rejected and self._queue.add(origin, body, self._now):
+        is_accepted = not is_rejected and self._queue.add(origin, body, self._now)
+        # A node that is short of CPU time needs seconds to fill its queue, while ZeroMQ's queue grows at full speed. It
+        # therefore cannot wait for a refusal.
+        if not may_throttle or (is_accepted and not self._queue.has_backlog_of(origin)):
             return
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
-        if may_throttle and origin.routing_id in self._routes and self._unread_replies.is_connected(origin.routing_id):
+        if origin.routing_id in self._routes and self._unread_replies.is_connected(origin.routing_id):
             self._back_pressure.throttle(origin.routing_id, frame)
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes) -> bool:
