@@ -192,7 +192,10 @@ def restore_loops() -> None:
 
 
 class _VirtualLoop:
-    """The replaced methods of one ``SelectorEventLoop``. They use its private queues, so the loop is typed as Any.
+    """The replaced methods of one ``SelectorEventLoop``.
+
+    asyncio has no public way to reach the selector of an existing loop, or to list and move its timers. This class
+    therefore uses ``_selector``, ``_scheduled`` and ``_when``, and the loop is typed as Any.
 
     Attributes:
         has_client: Whether a simulated ``AsyncClient`` has used the loop. Until then, real sockets work in real time,
@@ -206,11 +209,14 @@ class _VirtualLoop:
         self._loop, self._selector, self._timeline = loop, loop._selector, clock.timeline
         self._real_select: Callable[[float], list[Any]] = self._selector.select
         self._real_call_at, self._real_run_in_executor = loop.call_at, loop.run_in_executor
-        self._busy_iterations = 0
+        self._busy_iterations, self._has_callbacks = 0, False
         # The virtual time that the loop has waited in all, and the real time since the last real event.
         self._virtual_seconds = self._silent_seconds = 0.0
         self._shift_timers(self._timeline.now - loop.time())
         loop.time, loop.call_at, loop.run_in_executor = self._time, self._call_at, self._run_in_executor
+        loop.call_soon, loop.call_soon_threadsafe = map(
+            self._noting_callbacks, (loop.call_soon, loop.call_soon_threadsafe)
+        )
         self._selector.select = self._select
         self._task_factory = partial(WatchedTask, clock.journal.note_dead_task)
         if loop.get_task_factory() is None:
@@ -220,7 +226,8 @@ class _VirtualLoop:
         loop = self._loop
         if loop.get_task_factory() is self._task_factory:
             loop.set_task_factory(None)
-        del loop.time, loop.call_at, loop.run_in_executor, self._selector.select
+        del loop.time, loop.call_at, loop.run_in_executor, loop.call_soon, loop.call_soon_threadsafe
+        del self._selector.select
         self._shift_timers(loop.time() - self._timeline.now)
 
     def _shift_timers(self, seconds: float) -> None:
@@ -232,6 +239,14 @@ class _VirtualLoop:
 
     def _call_at(self, when: float, *arguments: object, **options: object) -> object:
         return self._real_call_at(when + self.clock.rng.random() * _TIE_BREAK_SECONDS, *arguments, **options)
+
+    def _noting_callbacks(self, call_soon: Callable[..., object]) -> Callable[..., object]:
+        def call_and_note(*arguments: object, **options: object) -> object:
+            handle = call_soon(*arguments, **options)
+            self._has_callbacks = True
+            return handle
+
+        return call_and_note
 
     def _run_in_executor(self, *arguments: object, **options: object) -> object:
         job = self._real_run_in_executor(*arguments, **options)
@@ -262,10 +277,10 @@ class _VirtualLoop:
             self._advance(monotonic() - started_at)
             return events
         if timeout is not None:
-            self._advance(min(timeout, _POLL_SECONDS), until=lambda: bool(self._loop._ready))
+            self._advance(min(timeout, _POLL_SECONDS), until=lambda: self._has_callbacks)
             return self._poll(0)
         # A client that waits for the cluster always has a timer, so only another thread can wake the loop now.
-        if threading.active_count() == 1 and not self._loop._ready:
+        if threading.active_count() == 1 and not self._has_callbacks:
             self._fail("the test is deadlocked: every task waits, and no request or timer is pending")
         return self._wait_really(inf, "another thread or is deadlocked, because no request or timer is pending")
 
@@ -281,6 +296,8 @@ class _VirtualLoop:
 
     def _poll(self, seconds: float) -> list[Any]:
         events = self._real_select(seconds)
+        # The loop now runs all callbacks that are ready.
+        self._has_callbacks = False
         self._silent_seconds = 0.0 if events else self._silent_seconds + seconds
         return events
 

@@ -225,8 +225,7 @@ def test_the_faults_of_real_mode_follow_a_timer(kvbus_cluster, monkeypatch):
             threading.Event().wait(0.001)
 
 
-@pytest.mark.filterwarnings("always:sold out")
-def test_the_timeline_marks_what_matters(kvbus_cluster):
+def test_the_timeline_marks_what_matters(recwarn, kvbus_cluster):
     async def main():
         async with kvbus_cluster.async_client("n2") as client:
             await client.put_many({f"k{number}": "v" for number in range(100)})
@@ -244,6 +243,7 @@ def test_the_timeline_marks_what_matters(kvbus_cluster):
         client.incr("post", keyspace="likes")
     logging.getLogger("shop").warning("%d left", 3)
     warnings.warn("sold out", stacklevel=1)
+    assert str(recwarn.pop().message) == "sold out"
     kvbus_cluster.wait_converged()
     lines = [" ".join(line[10:].split()) for line in asyncio.run(main()).splitlines()]
     assert [line.partition(" after ")[0] for line in lines[:9]] == [
