@@ -10,9 +10,10 @@ import sys
 import threading
 import time
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from copy import copy
 from datetime import timedelta
-from statistics import median
 from typing import Any, cast
 
 import pytest
@@ -97,48 +98,34 @@ def test_async_client_works_after_a_fork_but_rejects_a_second_loop(node: FakeNod
         asyncio.run(use(client))
 
 
-def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNode) -> None:
-    with Client(node.address) as client:
-        client.put("k", "v")
-        node.silent = True
-
-        def wait_long() -> None:
-            with pytest.raises(ClientError):
-                client.get("k", deadline_ms=3000)
-
-        slow = threading.Thread(target=wait_long)
-        slow.start()
-        time.sleep(0.1)
-        begun = time.monotonic()
-        with pytest.raises(ClientError):
-            client.get("k", deadline_ms=200)
-        assert time.monotonic() - begun < 2
-        node.silent = False
-        slow.join()
-
-
-@pytest.mark.slow
-def test_waiting_thread_does_not_block_other_threads(node: FakeNode) -> None:
-    def wait_long() -> None:
-        with pytest.raises(RequestTimeout):
-            client.get("k", deadline_ms=3000)
-
-    with Client(node.address) as client:
-        client.put("k", "v")
-        node.silent = True
-        waiting = threading.Thread(target=wait_long)
-        waiting.start()
+@contextmanager
+def waiting_thread(client: Client, node: FakeNode) -> Generator[None]:
+    """Keep another thread waiting for a reply during the block. That thread polls the network for all."""
+    client.put("k", "v")
+    node.silent = True
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(client.get, "k", deadline_ms=60_000)
         time.sleep(0.3)
+        try:
+            yield
+            assert not waiting.done()
+        finally:
+            client.close()
+
+
+def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNode) -> None:
+    with Client(node.address) as client, waiting_thread(client, node), pytest.raises(RequestTimeout):
+        client.get("k", deadline_ms=200)
+
+
+def test_waiting_thread_does_not_block_other_threads(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without the periodic checks, a call that is not woken waits until the other thread's deadline.
+    monkeypatch.setattr("kvbus.client.transport.sockets.SWEEP_SECONDS", 60)
+    monkeypatch.setattr("kvbus.client.sync.shared_polling._RECHECK_SECONDS", 60)
+    with Client(node.address) as client, waiting_thread(client, node):
         node.silent = False
-        took: list[float] = []
         for _ in range(41):
-            begun = time.monotonic()
-            client.get("k")
-            took.append(time.monotonic() - begun)
-        assert waiting.is_alive()
-        waiting.join()
-    # The waiting thread checks the clock every 25 ms.
-    assert median(took) < 0.015
+            assert client.get("other", deadline_ms=60_000).value is None
 
 
 def test_interrupted_thread_hands_network_io_to_other_threads(node: FakeNode) -> None:

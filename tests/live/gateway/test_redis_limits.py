@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from random import Random
-from time import monotonic, sleep
+from time import sleep
 
 import pytest
 import redis
 
+from kvbus.gateway.redis.scripts.pool import MAX_WORKERS
 from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
-from tests.live.processes import GATEWAY_MIB, NODE_MIB, peak_mib
+from tests.live.processes import GATEWAY_MIB, NODE_MIB, children, cpu_seconds, peak_mib
 from tests.live.redis_gateway import PATIENT, SESSIONS, redis_gateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -23,6 +25,19 @@ def warm_up(client: redis.Redis) -> None:
     """Let the gateway start a worker and a spare one, so that the test does not measure Python's start-up."""
     assert client.eval("return 1", 0) == 1
     sleep(1)
+
+
+def worker_cpu_seconds(gateway) -> dict[int, float]:
+    seconds = {}
+    for pid in children(gateway.process.pid):
+        # A worker that exceeds its time is killed.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            seconds[pid] = cpu_seconds(pid)
+    return seconds
+
+
+def is_running_away(before: dict[int, float], now: dict[int, float]) -> bool:
+    return any(now.get(pid, 0) > seconds for pid, seconds in before.items())
 
 
 @pytest.fixture(scope="module")
@@ -45,40 +60,34 @@ def gateway(tmp_path_factory):
         pytest.param("return string.find(string.rep('a', 100), string.rep('a*', 30) .. 'b')", "CPU time", id="pattern"),
     ],
 )
-def test_a_runaway_script_fails_within_a_second_while_others_are_served(gateway, script, limit):
-    def run_away() -> float:
-        started_at = monotonic()
-        with pytest.raises(redis.ResponseError, match=limit):
-            hostile.eval(script, 0)
-        return monotonic() - started_at
-
+def test_a_runaway_script_fails_within_a_cpu_second_while_others_are_served(gateway, script, limit):
     with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
         warm_up(hostile)
-        runaway, latencies = pool.submit(run_away), []
+        before, used, rounds = worker_cpu_seconds(gateway), {}, 0
+        runaway = pool.submit(hostile.eval, script, 0)
         while not runaway.done():
-            started_at = monotonic()
+            was_running = is_running_away(before, used := used | worker_cpu_seconds(gateway))
             assert other.set("plain", "value")
             assert other.eval("return redis.call('GET', KEYS[1])", 1, "plain") == b"value"
-            latencies.append(monotonic() - started_at)
-    print(f"\nerror after {runaway.result():.2f} s; {len(latencies)} other rounds, at most {max(latencies):.2f} s")
-    assert runaway.result() < 1
-    assert max(latencies) < 0.2
-    assert limit != "CPU time" or len(latencies) > 5
+            rounds += was_running and not runaway.done()
+    with pytest.raises(redis.ResponseError, match=limit):
+        runaway.result()
+    assert all(seconds - before.get(pid, 0) < 1 for pid, seconds in used.items())
+    # At least one round began and ended while the script was running.
+    assert limit != "CPU time" or rounds
 
 
 def test_one_connection_cannot_occupy_all_workers(gateway):
     with gateway.client() as hostile, gateway.client() as other, ThreadPoolExecutor(1) as pool:
         warm_up(hostile)
         pipeline = hostile.pipeline(transaction=False)
-        for number in range(8):
+        for number in range(2 * MAX_WORKERS):
             pipeline.eval("while true do end", 1, f"key{number}")
-        runaways, rounds, slowest = pool.submit(pipeline.execute, raise_on_error=False), 0, 0.0
+        runaways, rounds = pool.submit(pipeline.execute, raise_on_error=False), 0
         while not runaways.done():
-            started_at = monotonic()
             rounds += other.eval("return 1", 0)
-            slowest = max(slowest, monotonic() - started_at)
-    assert slowest < 1
-    assert rounds > 50
+    # A script that had to wait for a free worker would run once for each runaway at most.
+    assert rounds > 2 * len(runaways.result())
     assert all(isinstance(reply, redis.ResponseError) for reply in runaways.result())
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any
 
@@ -126,21 +127,23 @@ def error_code(call: Call) -> str:
     ],
 )
 def test_partition_drops_the_link_at_both_ends_wherever_the_rule_is_set(
-    ends: Ends, rule_holders: tuple[str, ...], operation: str, fields: dict[str, Any]
+    ends: Ends, rule_holders: tuple[str, ...], operation: str, fields: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in rule_holders:
         assert error_code(ends[name].ask(operation, **fields)) == "ok"
-    pass_time(ends, 0.3)
+    for end in ends.values():
+        end.turn()
     assert all_up(ends), "at first frames vanish and the link is up"
     for _ in range(2):
         let_long_pass(ends)
+    until(ends, lambda: bool(ends["n1"].changes and ends["n2"].changes))
     changes = {name: end.changes for name, end in ends.items()}
     assert changes == {"n1": [("n2", False)], "n2": [("n1", False)], "n3": []}
     for name in rule_holders:
         ends[name].ask("heal")
-    begun = monotonic()
+    # The links must recover without the periodic hellos.
+    monkeypatch.setattr("kvbus.runtime.transport.peer_port._HELLO_RETRY_SECONDS", inf)
     until(ends, lambda: all_up(ends))
-    assert monotonic() - begun < 1.0, "nobody waits for the next usual hello"
     assert ends["n1"].send("n2", b"after")
     assert ends["n2"].send("n1", b"after")
     until(ends, lambda: bool(ends["n2"].frames and ends["n1"].frames))
