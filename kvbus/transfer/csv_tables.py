@@ -158,7 +158,7 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
         if field in row:
             try:
                 row[field] = decoder.decode(str(row[field]))
-            except (ValueError, RecursionError) as error:
+            except (json.JSONDecodeError, RecursionError) as error:
                 raise BadRecord(f"{field} must be valid JSON") from error
     if row.keys().isdisjoint(_IN_PLACE_OF["value"]):
         raise BadRecord("the row has no value; for an empty value, end the row with the separator")

@@ -6,11 +6,13 @@ Source: docs/reference/dumps.md.
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal, InvalidOperation
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json
@@ -22,6 +24,11 @@ MAX_TTL_MS = 1 << 46
 DUMPED_AT, DUMP_INFO = DUMP_FIELDS = ("dumped_at_ms", "dump_info")
 COLLECTION_FIELDS = ("members", "fields")
 KNOWN = frozenset({*FIELDS, KEYSPACE, *DUMP_FIELDS, *COLLECTION_FIELDS})
+MAX_RECORD_ITEMS = 1 << 21
+"""The largest map has 1.5 million items if its names and values are in Base64."""
+_ITEMS = r"""(?:(?:[^,\[{"]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]){%d}+"""
+# Any other object may be an export or a map of keys, and holds any number of records.
+_RECORD_START = re.compile(rf'\[|\{{\s*"(?:{"|".join(FIELDS)})"', re.IGNORECASE).match
 _MAX_DIGITS = 19
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
@@ -352,5 +359,24 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return fields
 
 
-decoder = json.JSONDecoder(object_pairs_hook=_object, parse_float=Number, parse_int=Number, parse_constant=Number)
-"""A JSON decoder that keeps the original text of numbers and rejects duplicate field names."""
+class _Decoder(json.JSONDecoder):
+    """A JSON decoder that limits the items of a record, because an item costs up to 45 times its size in memory."""
+
+    def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
+        if len(s) - idx > MAX_RECORD_ITEMS and _RECORD_START(s, idx):
+            # The end of the record is unknown, so growing parts of the text are tried.
+            for size in (1 << 10, 1 << 13, 1 << 17, MAX_RECORD_ITEMS):
+                with suppress(json.JSONDecodeError):
+                    decoded, length = super().raw_decode(s[idx : idx + size])
+                    return decoded, idx + length
+            if permitted := re.compile(_ITEMS % MAX_RECORD_ITEMS, re.DOTALL).match(s, idx):
+                try:
+                    super().raw_decode(permitted[0])
+                except json.JSONDecodeError as error:
+                    if error.pos == len(permitted[0]):
+                        raise BadRecord(f"a record may have {MAX_RECORD_ITEMS} JSON items; store less") from None
+        return super().raw_decode(s, idx)
+
+
+decoder = _Decoder(object_pairs_hook=_object, parse_float=Number, parse_int=Number, parse_constant=Number)
+"""The decoder keeps the original text of numbers and rejects duplicate field names."""

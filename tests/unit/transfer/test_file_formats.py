@@ -219,6 +219,26 @@ def test_wide_object_and_wide_header_take_linear_time():
     assert len(list(entries([header + "," * 200_000 + "\n", "k,v\n"], Columns(skips_others=True)))) == 1
 
 
+@pytest.mark.parametrize(
+    "template",
+    ['{"key": "k", "value": WIDE}', '{"key": "k", "value": WIDE}\n{}\n', '[{"value": WIDE}]', 'key,members\nk,"WIDE"'],
+)
+@pytest.mark.parametrize("item", ["0", "[]", "{}"])
+def test_wide_record_is_refused_without_being_decoded(template, item, monkeypatch):
+    monkeypatch.setattr("kvbus.transfer.records.MAX_RECORD_ITEMS", 1000)
+    records, problems = read(template.replace("WIDE", f"[{','.join([item] * 100_000)}]").encode())
+    assert not records
+    assert "1000 JSON items" in str(problems)
+
+
+def test_limit_on_items_applies_to_each_record_and_not_to_strings(monkeypatch):
+    monkeypatch.setattr("kvbus.transfer.records.MAX_RECORD_ITEMS", 1000)
+    listed = [{"key": f"k{number}", "value": '",[{' * (40_000 if number == 0 else 1)} for number in range(2000)]
+    for document in (listed, {each["key"]: each["value"] for each in listed}):
+        records, problems = read(json.dumps(document).encode())
+        assert (len(records), problems) == (2000, {})
+
+
 _NAMES = st.sampled_from([*sorted(KNOWN), "header", "revision", "kvs", "flags", "mod_revision", "b64", "keyspaces"])
 _JSON = st.recursive(
     st.sampled_from([None, True, 1, "", "a", "YQ=="]),
