@@ -1,5 +1,6 @@
 """Rolling upgrades from earlier releases, which are extracted from the git history."""
 
+import json
 import os
 import subprocess
 import sys
@@ -8,6 +9,7 @@ from collections import Counter
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import count
+from pathlib import Path
 from time import monotonic, sleep
 
 import pytest
@@ -19,7 +21,6 @@ from kvbus.local.launch import readiness, start_stopped
 from tests.live.bulk_data import (
     assert_replica_has_bulk_data,
     empty_directory,
-    stats,
     wait_until_filled,
     write_bulk_data,
 )
@@ -30,7 +31,8 @@ from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "48741ce0"
+LATEST_RELEASE = "90804ebf"
+WITHOUT_HANG_DETECTION = "48741ce0"
 WITHOUT_SORTED_LOADS = "d7f1b7ea"
 WITHOUT_FRAGMENTS = "ae043fd9"
 WITHOUT_SWITCHES = "11d66297"
@@ -72,9 +74,13 @@ def sees_all_members(cluster, name):
     return readiness(cluster.node(name).http)["members"] == dict.fromkeys(cluster.names, "up")
 
 
+def identity(cluster, name):
+    return json.loads(Path(cluster.node(name).data_dir, "node.json").read_bytes())
+
+
 def is_upgraded(cluster, name):
-    """Earlier releases do not report the fsync in flight."""
-    return "fsync_wait_seconds" in stats(cluster, name)
+    """Earlier releases do not record their starts."""
+    return "starts" in identity(cluster, name)
 
 
 def upgrade(cluster, name, *, empty=False):
@@ -146,13 +152,14 @@ def upgrade_all(cluster):
         pytest.param(LATEST_RELEASE, marks=pytest.mark.slow),
         *(
             pytest.param(each, marks=pytest.mark.long)
-            for each in (WITHOUT_SORTED_LOADS, WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)
+            for each in (WITHOUT_HANG_DETECTION, WITHOUT_SORTED_LOADS, WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)
         ),
     ],
 )
 def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
     with old_cluster(tmp_path, release) as cluster, load(cluster):
         upgrade_all(cluster)
+        assert [name for name in cluster.names if identity(cluster, name).keys() & {"filling", "rebuilt_in"}] == []
 
 
 @pytest.mark.long
