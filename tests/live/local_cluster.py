@@ -174,7 +174,7 @@ class LocalCluster:
             self.wait_until_whole()
 
     def wait_until_whole(self) -> None:
-        """Wait until each node can write to all replicas and reports all members as up.
+        """Wait until each node can write and reports all members as up. An AP write must reach all replicas.
 
         Member status alone is not enough. After a node has hung, peers that wait for a lost reply consider it
         unresponsive until it sends something, and only a new request makes it do so.
@@ -185,8 +185,10 @@ class LocalCluster:
             nonlocal put
             while pending:
                 with self.connect(pending[0]) as wire:
+                    is_cp = wire.ask(op="hello", v=1)["keyspaces"]["default"]["mode"] == "cp"
                     ctx = wire.ask(op="get", key=b"whole").get("ctx")
-                    put = wire.ask(op="put", key=b"whole", value=b"v", ctx=ctx, w=len(self.names), deadline_ms=200)
+                    options = {} if is_cp else {"ctx": ctx, "w": len(self.names)}
+                    put = wire.ask(op="put", key=b"whole", value=b"v", deadline_ms=200, **options)
                 if code_of(put) != "ok" or not self._sees_all(pending[0]):
                     return False
                 del pending[0]
@@ -195,7 +197,8 @@ class LocalCluster:
         wait_for(are_whole, lambda: f"{pending[0]} is not whole: {put}", seconds=_PATIENCE_SECONDS, pause_seconds=0.02)
 
     def _sees_all(self, name: str) -> bool:
-        return readiness(self.node(name).http) == {"ready": True, "members": dict.fromkeys(self.names, "up")}
+        state = readiness(self.node(name).http)
+        return state.get("ready") is True and state["members"] == dict.fromkeys(self.names, "up")
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to the node directly, without the CLI's start-up delay."""
