@@ -41,6 +41,7 @@ class QueuedRequest(NamedTuple):
     origin: ClientOrigin
     body: bytes
     is_write: bool
+    is_scan: bool
     cost: int
     deadline_seconds: float
     received_at: float

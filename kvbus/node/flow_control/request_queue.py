@@ -145,6 +145,7 @@ class RequestQueue:
         if (flow := self._flows.get((client, keyspace))) is None:
             window = self._windows.get(keyspace) or self._windows.setdefault(keyspace, Window(self._min_window))
             flow = self._flows[client, keyspace] = Flow(client, keyspace, window)
+        is_scan = keys is None
         cost = self._scan_cost if keys is None else keys if size < _UNIT_BYTES else max(keys, size // _UNIT_BYTES)
         if not (is_overloaded := flow.refuses(cost)):
             count, used_bytes = self._usage.get(client, (0, 0))
@@ -156,7 +157,7 @@ class RequestQueue:
             ):
                 if not flow.requests:
                     self._turns.append(flow)
-                flow.push(QueuedRequest(origin, body, is_write, cost, deadline_ms / 1000, now, encoded_id))
+                flow.push(QueuedRequest(origin, body, is_write, is_scan, cost, deadline_ms / 1000, now, encoded_id))
                 self._usage[client] = count + 1, used_bytes + size
                 self.count += 1
                 self._bytes += size
@@ -209,7 +210,7 @@ class RequestQueue:
         if now >= flow.check_at:
             flow.check_growth(now)
         while requests and self._room > end_room:
-            origin, body, is_write, cost, deadline_seconds, received_at, encoded_id = requests[0]
+            origin, body, is_write, is_scan, cost, deadline_seconds, received_at, encoded_id = requests[0]
             waited_seconds = now - received_at
             is_shed = flow.sheds_oldest()
             if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds, now):
@@ -218,7 +219,7 @@ class RequestQueue:
                 self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_shed else _QUEUE_FULL)
                 continue
             uses_window = flow.in_flight + cost > self._light_cost
-            if uses_window and not window.has_room(flow.in_flight, deadline_seconds, now):
+            if uses_window and not window.has_room(flow.in_flight, deadline_seconds, now, is_scan):
                 flow.limit = Limit.WINDOW
                 return
             if is_write and budget.bytes_per_second and not budget.try_write(flow, len(body), now):

@@ -47,7 +47,7 @@ class Window:
         self._round_seconds = self._round_at = self._progress_at = self.busy_seconds = 0.0
         self._fastest_seconds, self.overloaded_until = inf, -inf
 
-    def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float) -> bool:
+    def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float, is_scan: bool) -> bool:
         """Return whether a flow that has ``flow_in_flight`` may start a request with this deadline."""
         if 2 * self.in_flight + flow_in_flight < 3 * self._size:
             return True
@@ -55,6 +55,9 @@ class Window:
         if self._unfinished <= 0:
             self._unfinished, self._doublings, self.busy_seconds = self.in_flight, 0, 0.0
             self._round_at = self._progress_at = now
+        elif is_scan:
+            # A few scans can occupy a replica for so long that it looks like a stall, and more would only prolong it.
+            return False
         elif now >= self._progress_at + stall_seconds and self._doublings < _MAX_DOUBLINGS and not self._is_busy(now):
             # Busy replicas complete work steadily. This work waits for a link, a disk or an election instead, and the
             # queued requests can share that wait.

@@ -14,7 +14,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.ports.mode import Limits
 from kvbus.wire.peer_frames import pack_head, unpack_head
-from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, decode_scan, write_payload
+from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, SCAN, SCAN_ANSWER, decode_scan, scan_payload, write_payload
 from kvbus_modes.ap.versions.context import ENTRY, VECTOR_OF_ONE
 from tests.sim.bench import Bench, Reply
 from tests.sim.copies import store, version
@@ -134,6 +134,18 @@ def test_long_scan_of_tombstones_does_not_block_other_requests(scans: int) -> No
     assert [(world.replies[scan]["keys"], world.replies[scan]["cursor"]) for scan in ids] == [([b"kept"], None)] * scans
     assert world.replied_at[ids[-1]] - began < 0.001
     assert world.nodes[0].pending() == 0
+
+
+@pytest.mark.parametrize(("scans", "served_at_once"), [(5, 1), (70, 6)])
+def test_replica_spreads_the_scans_of_its_peers_over_ticks(scans: int, served_at_once: int) -> None:
+    world = deleted(2000)
+    keyspace, responses = world.nodes[0].keyspaces["default"], []
+    payload = scan_payload(keyspace.engine_head(0), keyspace.engine_head(world.topology.partitions - 1), b"", 1024)
+    frames = [(NodeIndex(1), pack_head(SCAN, space=0, batch=n, epoch=Epoch(1)) + payload) for n in range(scans)]
+    world.network.tap = lambda way, sent: responses.append(sum(frame[0] == SCAN_ANSWER for frame in sent))
+    world.deliver(0, lambda tick: tick.frames.extend(frames))
+    world.time.run(0.1)
+    assert [count for count in responses if count] == [served_at_once] + [1] * (scans - served_at_once)
 
 
 def test_scan_of_few_keys_is_answered_in_the_same_tick() -> None:

@@ -342,6 +342,15 @@ def test_scans_use_the_window_and_spare_light_clients():
     assert server.limited[Limit.WINDOW] > 0
 
 
+def test_scans_that_complete_nothing_do_not_double_the_window():
+    server = Server()
+    server.stalled = {b"heavy"}
+    for number in range(16):
+        server.push(b"heavy", dumps({"id": number, "op": "scan"}))
+    server.run(2)
+    assert server.queue.count == 14
+
+
 def test_client_whose_requests_stall_leaves_room_in_the_window():
     server = Server(rate=50_000)
     server.stalled = {b"stuck"}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from functools import partial
+from typing import NamedTuple
 
 from kvbus.core.columns import pack_column
 from kvbus.core.flow_control.storage_budget import StorageBudget
@@ -16,11 +18,23 @@ from kvbus_modes.ap import frames
 from kvbus_modes.ap.frames import WRITE_HEAD_BYTES, decode_keys_and_records
 from kvbus_modes.ap.replica.corrupt_records import CorruptionRepairer
 from kvbus_modes.ap.replica.ownership import Ownership, mark_unreadable
-from kvbus_modes.ap.replica.ranges import UNREADABLE_SCAN, collect, partitions_of
+from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_SCAN, collect, partitions_of
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.replica.store import ExtraSiblings, Replica
 from kvbus_modes.ap.versions.expiry import deletes_among
 from kvbus_modes.ap.versions.record import without_values
+
+_MAX_QUEUED_SCANS = 64
+"""Further scans are served at once, because coordinators that no longer wait for this replica keep sending them."""
+
+
+class _Scan(NamedTuple):
+    peer: NodeIndex
+    head: Head
+    start: bytes
+    end: bytes
+    prefix: bytes
+    limit: int
 
 
 class PeerRequestHandler:
@@ -41,6 +55,7 @@ class PeerRequestHandler:
         self._corruption_repairer = corruption_repairer
         self._topology, self._ownership = topology, ownership
         self._throttle = throttle
+        self.queued_scans: deque[_Scan] = deque()
 
     def handle_write(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
         """Merge a WRITE's records. Keys with a corrupt local record are rejected and repaired in the background.
@@ -120,13 +135,25 @@ class PeerRequestHandler:
             peer, response, self._replica.unsynced_keys.lsn_for(keys) if keys else self._replica.unsynced(), out
         )
 
-    def handle_scan(self, peer: NodeIndex, head: Head, frame: bytes, out: Effects) -> None:
-        """Respond to a SCAN with the records in its range, or report that the range is unreadable.
+    def queue_scan(self, peer: NodeIndex, head: Head, frame: bytes) -> None:
+        """Queue a SCAN for :meth:`serve_scans`.
 
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        start, end, prefix, limit = frames.decode_scan(frame)
+        self.queued_scans.append(_Scan(peer, head, *frames.decode_scan(frame)))
+
+    def serve_scans(self, now: float, out: Effects) -> None:
+        """Serve queued scans up to the work of one full response, so that other requests do not wait for all."""
+        queue, work = self.queued_scans, 0
+        while queue and (work < ANSWER_WORK or len(queue) > _MAX_QUEUED_SCANS):
+            work += self._serve_scan(queue.popleft(), out)
+        if queue:
+            out.wake(now)
+
+    def _serve_scan(self, scan: _Scan, out: Effects) -> int:
+        """Respond with the records in the range, or report that it is unreadable. Return the work."""
+        peer, head, start, end, prefix, limit = scan
         is_moving = self._replica.is_rebuilding or self._ownership.is_any_fenced(partitions_of(start, end), head.epoch)
         reverse = bool(head.flags & frames.REVERSE)
         try:
@@ -139,6 +166,7 @@ class PeerRequestHandler:
             frames.SCAN_ANSWER, space=0, batch=head.batch, epoch=self._topology.epoch, flags=flags
         ) + frames.write_payload(result.keys, result.records)
         self._respond(peer, response, self._replica.unsynced_keys.lsn_for_range(start, end, prefix), out)
+        return result.work
 
     def _respond(self, peer: NodeIndex, response: bytes, unsynced: Lsn | None, out: Effects) -> None:
         if unsynced is None:
