@@ -7,6 +7,7 @@ Source: docs/internals/simulation.md, "Overload".
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -175,10 +176,13 @@ class OverloadScenario:
         """Check that a fixed pool of writers is refused during a spike on its connections, but not after the spike."""
         world, pool, keys = self._world, Measurements(), self._plan.keys
         spike_seconds = _WARM_UP_SECONDS + 1
+        partitions = Counter(world.names[node] for owners in world.topology.owners for node in owners)
+        mean = partitions.total() / len(world.names)
         for name in world.names:
             shell = world.open_shell(name)
             client, spiking = (self._session_client(shell, keys, each) for each in (pool, Measurements()))
-            operations = round(capacity * _POOL_SECONDS / len(world.names))
+            # A node with more partitions than the mean completes fewer operations of its own clients.
+            operations = round(capacity * _POOL_SECONDS / len(world.names) * mean / max(mean, partitions[name]))
             client.saturate(spike_seconds + 2 * _MEASURED_SECONDS, operations, partial(client.puts, keys))
             spiking.offer(spike_seconds, _SPIKE_LOAD * capacity / len(world.names), partial(spiking.puts, keys))
         before = self._refusals()

@@ -88,8 +88,8 @@ class RequestQueue:
         self._turns: deque[Flow] = deque()
         # The number and the bytes of the queued requests of each client that has any.
         self._usage: dict[bytes, tuple[int, int]] = {}
-        # The calls in flight that came from a flow, and whether each of them has used the window.
-        self._dispatched: dict[Call, tuple[Flow, bool]] = {}
+        # The calls in flight that came from a flow, whether each of them has used the window, and its start time.
+        self._dispatched: dict[Call, tuple[Flow, bool, float]] = {}
         self.count = self._bytes = self.in_flight = 0
         # The cost that may still start in this tick, and whether new requests may start without being queued.
         self._room, self._is_open = 0.0, False
@@ -131,7 +131,8 @@ class RequestQueue:
         if self._dispatched:
             for call in calls:
                 if (entry := self._dispatched.pop(call, None)) is not None:
-                    flow, is_in_window = entry
+                    flow, is_in_window, started_at = entry
+                    flow.window.record_latency(now - started_at)
                     flow.in_flight -= call.cost
                     if is_in_window:
                         flow.window.finish(call.cost, now)
@@ -233,7 +234,7 @@ class RequestQueue:
             flow.started_cost += cost
             call = self.parser.add(origin, body, round(waited_seconds * 1000))
             if call is not None and call.all_keys:
-                call.cost, self._dispatched[call] = cost, (flow, uses_window)
+                call.cost, self._dispatched[call] = cost, (flow, uses_window, now)
                 self.in_flight += cost
                 flow.in_flight += cost
                 if uses_window:

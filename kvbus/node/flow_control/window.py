@@ -23,6 +23,7 @@ _STALL_SHARE = 1 / 16
 """A full window that completes nothing for this share of a deadline, and for as long as its last round, doubles."""
 _MAX_DOUBLINGS = 3
 """The limit for one round. During a long stall, the other requests stay in the queue, where they can be refused."""
+_LATENCY_WEIGHT = 1 / 8
 
 
 class Window:
@@ -46,6 +47,7 @@ class Window:
         self.in_flight = self._unfinished = self._doublings = 0
         self._round_seconds = self._round_at = self._progress_at = self.busy_seconds = 0.0
         self._fastest_seconds, self.overloaded_until = inf, -inf
+        self._latency_seconds = 0.0
 
     def has_room(self, flow_in_flight: int, deadline_seconds: float, now: float, is_scan: bool) -> bool:
         """Return whether a flow that has ``flow_in_flight`` may start a request with this deadline."""
@@ -80,6 +82,11 @@ class Window:
             max_factor = max(_BUSY_FACTOR, _TARGET_SECONDS / seconds) if self._is_busy(now) else inf
             self._size = max(self._min_size, self._size * min(self._target_seconds() / seconds, max_factor, 2.0))
 
+    def record_latency(self, seconds: float) -> None:
+        """Record the time from a request's start to its reply. A window that never fills has no rounds to show it."""
+        mean = self._latency_seconds or seconds
+        self._latency_seconds = mean + (seconds - mean) * _LATENCY_WEIGHT
+
     def _is_busy(self, now: float) -> bool:
         return self.busy_seconds > (now - self._round_at) * _BUSY_SHARE
 
@@ -88,6 +95,7 @@ class Window:
 
     def max_wait_seconds(self, deadline_seconds: float, now: float) -> float:
         """Return the wait after which a request would probably time out if it were started."""
+        latency_seconds = self._round_seconds or self._latency_seconds
         # The latency varies more during an overload.
-        needed = self._round_seconds * _SLOW_PATH_FACTOR * (2 if now < self.overloaded_until else 1)
+        needed = latency_seconds * _SLOW_PATH_FACTOR * (2 if now < self.overloaded_until else 1)
         return min(deadline_seconds * DEADLINE_SHARE, max(deadline_seconds - needed, deadline_seconds / 2))

@@ -342,6 +342,16 @@ def test_scans_use_the_window_and_spare_light_clients():
     assert server.limited[Limit.WINDOW] > 0
 
 
+def test_node_whose_window_never_fills_leaves_time_for_the_requests_that_it_starts():
+    server = Server(delay=0.4)
+    server.send(1)
+    server.run(0.5)
+    late = server.send(1)
+    server.now += 1.7
+    server.run(0.5)
+    assert server.outcomes([late]) == {"late": 1}
+
+
 def test_scans_that_complete_nothing_do_not_double_the_window():
     server = Server()
     server.stalled = {b"heavy"}
