@@ -130,6 +130,7 @@ class _Run:
         self.report["failures"] = dict(Counter(self.report["failures"]) + interval.failures)
         sample["calls"] += sum(map(len, interval.latencies_ms.values()))
         sample["failed"] += interval.failures.total()
+        sample["refused"] = sample.get("refused", 0) + interval.refused
 
     def save(self) -> None:
         """Write the samples so far."""
@@ -175,6 +176,8 @@ def _find_sustainable_rate() -> int:
 
     report = _new_report(START_RATE)
     _run_on_new_cluster(search, report, SEARCH_TTL_MS, None)
+    for cause, count in report["failures"].items():
+        print(f"during the search, {count:,} calls failed: {cause}")
     rate = sustainable_rate(report["samples"], collected)
     print(f"S is {rate:,} AP sessions per second; --rate {round(_STEADY_LOAD * rate)} skips this search", flush=True)
     return rate
@@ -211,7 +214,8 @@ def _progress(phase: str, report: Report) -> str:
         f"highest p99 {max((ms for each in recent for ms in each['p99_ms'].values()), default=0):,.0f} ms, "
         f"lag {max((lag for each in recent for lag in each['lag_seconds'].values()), default=0)} s, "
         f"CPU {mean_of(recent, 'cpu_percent'):.0f} %, disk {sum(last['disk_mib'].values()):.0f} MiB, "
-        f"memory {sum(last['memory_mib'].values()):.0f} MiB, {sum(report['failures'].values()):,} failed"
+        f"memory {sum(last['memory_mib'].values()):.0f} MiB, {sum(report['failures'].values()):,} failed, "
+        f"of which {sum(each.get('refused', 0) for each in report['samples']):,} were refused"
     )
 
 
