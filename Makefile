@@ -46,9 +46,9 @@ test: $(TOOLS)
 
 test-data: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) --tier data
-	@$(BIN)/kvbus torture --mode ap --seeds 1-60 --seconds 4
-	@$(BIN)/kvbus torture --mode cp --seeds 1-40 --seconds 4
-	@$(BIN)/kvbus torture --theme swarm --seeds 1-30
+	@$(BIN)/kvbus torture --mode ap --seeds 1-25 --seconds 4
+	@$(BIN)/kvbus torture --mode cp --seeds 1-25 --seconds 4
+	@$(BIN)/kvbus torture --theme swarm --seeds 1-10
 	@$(BIN)/kvbus torture --theme liveness --seeds 4,7,12,38,82
 
 # Some of the slow tests measure time, so they run alone. The matrix takes too long for one worker.
@@ -57,7 +57,9 @@ test-nightly: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) --ignore $(MATRIX) --tier nightly
 	@$(PYTEST) -m slow
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal $(MATRIX)
-	@$(BIN)/kvbus torture --theme swarm --seeds 31-60
+	@$(BIN)/kvbus torture --mode ap --seeds 26-60 --seconds 4
+	@$(BIN)/kvbus torture --mode cp --seeds 26-40 --seconds 4
+	@$(BIN)/kvbus torture --theme swarm --seeds 11-60
 	@$(BIN)/kvbus torture --theme liveness --seeds 1-60
 
 test-all: test-data test-nightly

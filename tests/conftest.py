@@ -28,6 +28,9 @@ _CI_SEED = 1
 for _name in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS", "TTY_COMPATIBLE"):
     os.environ.pop(_name, None)
 
+# Imports and simulations create many objects, so garbage is collected as rarely as in kvbus torture.
+gc.set_threshold(50_000)
+
 # By default, pytest shows the values in a failed assertion only for test modules, and not for support modules.
 pytest.register_assert_rewrite("tests.live", "tests.sim", "tests.unit")
 

@@ -22,19 +22,13 @@ _HEAVY = (
 )
 # Short simulations of the main mechanisms, and smoke tests of both modes on real processes.
 _SAMPLES = (
-    "sim/ap/test_anti_entropy.py",
     "sim/cp/test_cp.py",
-    "sim/cluster/test_feature_gate.py",
-    "sim/cluster/test_growth.py",
     "sim/ap/test_quorums.py",
-    "sim/cp/test_raft_faults.py",
-    "sim/ap/test_scans.py",
     "sim/ap/test_sloppy_quorum.py",
     "sim/operations/test_ttl.py",
     "sim/ap/test_versions.py",
     "live/client/test_clients.py",
     "live/operations/test_first_session.py",
-    "live/deployment/test_pages.py",
 )
 # Long simulations that check or replay torture runs, run all cases of disk faults, or fuzz the peer protocol.
 _NIGHTLY = (
@@ -47,6 +41,54 @@ _NIGHTLY = (
     "sim/disks/test_full_disk_matrix.py",
     "sim/disks/test_rollbacks.py",
     "sim/node/test_malformed_frames.py",
+    # These tests concern load, availability and tools rather than lost data.
+    "sim/ap/test_repair_cost.py",
+    "sim/backup/test_backup_pacing.py",
+    "sim/client/test_asyncio_applications.py",
+    "sim/client/test_bursts.py",
+    "sim/client/test_cache_size_limit.py",
+    "sim/client/test_client_discovery.py",
+    "sim/client/test_client_watches.py",
+    "sim/client/test_job_store.py",
+    "sim/client/test_seeded_tests.py",
+    "sim/client/test_tracing.py",
+    "sim/client/test_watch.py",
+    "sim/cluster/test_data_centres.py",
+    "sim/cluster/test_gossip.py",
+    "sim/cluster/test_lasting_faults.py",
+    "sim/cluster/test_machines.py",
+    "sim/cluster/test_peer_choices.py",
+    "sim/cluster/test_reachability.py",
+    "sim/cluster/test_recurring_faults.py",
+    "sim/cluster/test_waiting_changes.py",
+    "sim/cp/test_forwarded_load.py",
+    "sim/cp/test_large_groups.py",
+    "sim/cp/test_leader_hints.py",
+    "sim/cp/test_leader_transfer.py",
+    "sim/cp/test_snapshots_under_load.py",
+    "sim/disks/test_slow_disks.py",
+    "sim/gateway/test_redis_hot_keys.py",
+    "sim/gateway/test_redis_memory.py",
+    "sim/gateway/test_redis_overload.py",
+    "sim/gateway/test_redis_reference.py",
+    "sim/gateway/test_redis_scripts.py",
+    "sim/gateway/test_redis_sets.py",
+    "sim/keyspaces/test_placement_with_other_features.py",
+    "sim/node/test_metrics.py",
+    "sim/node/test_pacing.py",
+    "sim/node/test_readiness.py",
+    "sim/node/test_startup_deadlines.py",
+    "sim/node/test_storage_budget.py",
+    "sim/node/test_waiting_requests.py",
+    "sim/node/test_work_per_operation.py",
+    "sim/torture/test_hash_seeds.py",
+    "sim/torture/test_overload_theme.py",
+    "sim/torture/test_simulated_faults.py",
+    "sim/torture/test_swarm_items.py",
+    "unit/deployment/test_dashboards.py",
+    "unit/deployment/test_kubernetes_manifests.py",
+    "unit/runtime/test_standard_error.py",
+    "unit/testing/test_linearizability_search.py",
 )
 # The tests on real processes that guard against lost, corrupt or wrongly ordered data.
 _DATA_GUARDS = (
@@ -62,7 +104,6 @@ _DATA_GUARDS = (
     "live/operations/test_strict_quorums.py",
     "live/operations/test_transactions.py",
     "live/operations/test_typed_workload.py",
-    "live/tools/test_faults_live.py",
 )
 
 
