@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from time import monotonic
 
 from kvbus.errors import Overloaded
+from kvbus.gateway.clock import Clock
 
 _BUDGET_BYTES = 4 << 20
 _SMALL_BYTES = 16 << 10
@@ -21,7 +21,8 @@ _SMALL_BYTES = 16 << 10
 class WriteBudget:
     """Admits large writes in the order of their arrival."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._in_flight_bytes = 0
         self._first_in_line = asyncio.Lock()
         self._released = asyncio.Event()
@@ -37,7 +38,7 @@ class WriteBudget:
     @asynccontextmanager
     async def _reserved(self, size: int, latest_start: float) -> AsyncGenerator[None]:
         try:
-            async with asyncio.timeout(latest_start - monotonic()), self._first_in_line:
+            async with asyncio.timeout(latest_start - self._clock.monotonic()), self._first_in_line:
                 while self._in_flight_bytes and self._in_flight_bytes + size > _BUDGET_BYTES:
                     self._released.clear()
                     await self._released.wait()

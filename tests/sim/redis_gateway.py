@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from random import Random
 
 import hiredis
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.scan import Scan, ScanPage
 from kvbus.core.keyspace import Keyspace
+from kvbus.gateway.clock import Clock
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.redis.connection import RedisConnection
+from kvbus.gateway.redis.scripts.pool import MAX_WORKERS
 from kvbus.gateway.redis.service import Service
 from kvbus.gateway.settings import Address, Settings
 from kvbus.gateway.users import User, Users
@@ -29,7 +32,8 @@ KEYSPACES = {
 }
 DATABASES = dict(enumerate(KEYSPACES))
 PASSWORD = "correct-horse-battery"
-_PATIENCE_SECONDS = 20
+_PATIENCE_SECONDS = 120
+_ITERATION_SECONDS = 0.001
 
 
 def simulated_cluster(nodes: int = 1, seed: int = 0, **settings) -> SimulatedCluster:
@@ -38,6 +42,15 @@ def simulated_cluster(nodes: int = 1, seed: int = 0, **settings) -> SimulatedClu
         name: Keyspace(name=name, n=nodes, r=quorum, w=quorum, **each, **settings) for name, each in KEYSPACES.items()
     }
     return SimulatedCluster(nodes, keyspaces, seed=seed)
+
+
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop whose time passes only when ``now`` is increased, or while a ``Wire`` waits."""
+
+    now = 1000.0
+
+    def time(self) -> float:
+        return self.now
 
 
 class AwaitableClient:
@@ -83,7 +96,7 @@ class Wire(asyncio.Transport):
 
     def __init__(self, gateway: SimulatedGateway) -> None:
         super().__init__()
-        self._loop = gateway.loop
+        self._loop, self._admission = gateway.loop, gateway.service.script_pool.admission
         self.received = bytearray()
         self.has_ended = False
         self._reader = hiredis.Reader(replyError=Error, notEnoughData=...)
@@ -133,6 +146,9 @@ class Wire(asyncio.Transport):
             await asyncio.sleep(0)
             while not is_done():
                 assert self._loop.time() < give_up, "the gateway hangs"
+                # A script runs in a real process, and takes no virtual time.
+                if self._admission._free == MAX_WORKERS:
+                    self._loop.now += _ITERATION_SECONDS
                 await asyncio.sleep(0)
 
         self._loop.run_until_complete(poll())
@@ -196,7 +212,8 @@ class SimulatedGateway:
             scripts=scripts,
         )
         self.metrics = Metrics()
-        self.service = Service(Gateway(settings, users, self.metrics, None))
+        clock = Clock(loop.time, loop.time, Random(0).random)
+        self.service = Service(Gateway(settings, users, self.metrics, None), clock)
 
     def run(self, function):
         async def call():
@@ -215,7 +232,7 @@ class SimulatedGateway:
 def simulated_gateway(cluster, **options) -> Iterator[SimulatedGateway]:
     """Run a gateway, and assert afterwards that none of its callbacks has raised an exception."""
     crashes = []
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.get_loop().set_exception_handler(lambda _, context: crashes.append(context))
         gateway = SimulatedGateway(cluster, runner.get_loop(), **options)
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Container, Mapping, Sequence
 from math import inf
-from time import monotonic, time
+from time import time
 
 from kvbus.client.replies import TxnConflict
 from kvbus.core.transaction import MAX_KEYS
@@ -52,7 +52,7 @@ class Evaluation:
         self._store, self._keyspace, self._jobs = store, keyspace, jobs
         self._keys, self._deadline = jobs[0].keys, jobs[0].deadline
         self._attempt = Attempt(self._deadline)
-        self._yield_at = inf
+        self._monotonic, self._yield_at = store.clock.monotonic, inf
         self.has_scripts = any(job.has_scripts for job in jobs)
         self._stored: dict[bytes, Stored] = {}
         self.denial: RedisError | None = None
@@ -75,7 +75,7 @@ class Evaluation:
         if not self.has_scripts:
             return view, replies, []
         if (outcome := await self._add_undeclared_keys(view, replies)) is not None:
-            if monotonic() + SHORTEST_ATTEMPT_SECONDS >= self._deadline:
+            if self._monotonic() + SHORTEST_ATTEMPT_SECONDS >= self._deadline:
                 # The commit would probably time out, and its outcome would then be unknown.
                 raise ScriptsBusy
             return *outcome, self._attempt.refusals
@@ -117,7 +117,7 @@ class Evaluation:
 
     async def _admit(self) -> None:
         script = next((call.script for call in self._jobs[0].calls if call.script is not None), None)
-        if script is not None and not await script.pool.admission.accepts((monotonic() + self._deadline) / 2):
+        if script is not None and not await script.pool.admission.accepts((self._monotonic() + self._deadline) / 2):
             raise ScriptsBusy
 
     async def _add_undeclared_keys(self, view: View, replies: list[Reply]) -> tuple[View, list[Reply]] | None:
@@ -129,7 +129,7 @@ class Evaluation:
             key_count, void_runs = key_count + len(attempt.undeclared), void_runs + 1
             if key_count > MAX_KEYS:
                 return None
-            if monotonic() + 2 * SHORTEST_ATTEMPT_SECONDS >= self._deadline:
+            if self._monotonic() + 2 * SHORTEST_ATTEMPT_SECONDS >= self._deadline:
                 raise RedisError(_TOO_MANY_RUNS, kind=LIMIT_KIND) if void_runs >= _MANY_VOID_RUNS else ScriptsBusy()
             if void_runs >= _SHARED_VOID_RUNS:
                 self._jobs = self._jobs[: (len(self._jobs) + 1) // 2]
@@ -147,15 +147,15 @@ class Evaluation:
         return (view, replies) if len(self._keys) <= MAX_KEYS else None
 
     async def _run_jobs(self, now_ms: int | None = None) -> tuple[View, list[Reply]]:
-        view, now = new_view(self._keyspace, self._stored, now_ms), monotonic()
+        view, now = new_view(self._keyspace, self._stored, now_ms), self._monotonic()
         self._yield_at = now + _STEP_SECONDS
         if self.has_scripts:
             # Half of the remaining time is reserved for the commit.
             self._attempt = Attempt((now + self._deadline) / 2, self.denial, self._attempt.has_begun)
         replies = [await self._run_job(self._jobs[0], view)]
-        stop_at = monotonic() + _GROUP_SECONDS
+        stop_at = self._monotonic() + _GROUP_SECONDS
         for job in self._jobs[1:]:
-            if monotonic() >= stop_at:
+            if self._monotonic() >= stop_at:
                 break
             try:
                 replies.append(await self._run_job(job, view))
@@ -177,9 +177,9 @@ class Evaluation:
         if not _check_watches(job.work, view):
             return NULL_ARRAY
         replies: list[Reply] = []
-        items, stop_at = 0, (monotonic() + 3 * self._deadline) / 4
+        items, stop_at = 0, (self._monotonic() + 3 * self._deadline) / 4
         for call in job.work.calls:
-            if monotonic() >= stop_at:
+            if self._monotonic() >= stop_at:
                 raise ScriptsBusy if job.has_scripts else RedisError(_TOO_SLOW, "TRYAGAIN")
             reply = await self._run_call(call, view)
             if isinstance(reply, dict | frozenset):
@@ -193,7 +193,7 @@ class Evaluation:
     async def _run_call(self, call: Call, view: View) -> Reply:
         if call.script is not None:
             return await call.script.run(view, self._attempt)
-        if monotonic() >= self._yield_at:
+        if self._monotonic() >= self._yield_at:
             await self._serve_others()
         if call.command.run is not combine:
             return run(call, view)
@@ -201,7 +201,7 @@ class Evaluation:
         try:
             for step in combine_in_steps(view, call.arguments):
                 reply = step
-                if monotonic() >= self._yield_at:
+                if self._monotonic() >= self._yield_at:
                     await self._serve_others()
         except RedisError as error:
             return error.as_reply()
@@ -209,7 +209,7 @@ class Evaluation:
 
     async def _serve_others(self) -> None:
         await asyncio.sleep(0)
-        self._yield_at = monotonic() + _STEP_SECONDS
+        self._yield_at = self._monotonic() + _STEP_SECONDS
 
 
 def new_view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored], now_ms: int | None = None) -> View:

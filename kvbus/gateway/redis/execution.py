@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from time import monotonic
 from typing import cast
 
 from kvbus.client.replies import TxnConflict
@@ -71,7 +70,7 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
         if any(refusals):
             await _confirm_settings(store, keyspace, filter(None, refusals))
         accepted = [job for job, error in zip(jobs, refusals, strict=True) if error is None]
-        with closing(Losses(monotonic())) as losses:
+        with closing(Losses(store.clock.monotonic())) as losses:
             replies = await _execute_accepted(store, keyspace, accepted, losses) if accepted else []
     except _OutdatedSettings as outdated:
         return await execute(store, outdated.current, jobs)
@@ -101,7 +100,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
     evaluation, deadline = Evaluation(store, keyspace, jobs), jobs[0].deadline
     urgent_at = deadline - _URGENT_SHARE * store.timeout_seconds
     while True:
-        started_at = monotonic()
+        started_at = store.clock.monotonic()
         try:
             view, replies, refusals = await evaluation.run()
         except SETTINGS_ERRORS:
@@ -115,7 +114,11 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
             await _confirm_settings(store, keyspace, refusals)
         written = [key for key, entry in view.entries.items() if entry.is_written]
         try:
-            lost = await store.turns.taken(written, losses) if keyspace.is_cp and monotonic() < urgent_at else []
+            lost = (
+                await store.turns.taken(written, losses)
+                if keyspace.is_cp and store.clock.monotonic() < urgent_at
+                else []
+            )
             if not lost:
                 if _is_one_increment(jobs, view):
                     return await _increment(store, view, jobs)
@@ -142,8 +145,8 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 evaluation.denial = failure
                 continue
             break
-        elapsed = min(monotonic() - started_at, _LONGEST_CYCLE_SECONDS)
-        if monotonic() >= (latest_start := deadline - elapsed - SHORTEST_ATTEMPT_SECONDS):
+        elapsed = min(store.clock.monotonic() - started_at, _LONGEST_CYCLE_SECONDS)
+        if store.clock.monotonic() >= (latest_start := deadline - elapsed - SHORTEST_ATTEMPT_SECONDS):
             failure = _CONTENDED
             break
         await store.turns.wait(lost, losses, elapsed, min(urgent_at, latest_start))

@@ -9,7 +9,7 @@ import struct
 import sys
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
-from time import monotonic, time_ns
+from time import time_ns
 
 from prometheus_client import Counter, Gauge
 
@@ -43,7 +43,7 @@ def info_reply(
 
 async def _with_keyspace(sections: _Sections, service: Service, user: User) -> Encoded:
     """Add the estimated size of each database that the user can read. As in Redis, an empty one has no line."""
-    numbers, deadline = sorted(service.gateway.settings.databases), monotonic() + _COUNT_SECONDS
+    numbers, deadline = sorted(service.gateway.settings.databases), service.clock.monotonic() + _COUNT_SECONDS
     counts = await asyncio.gather(*(service.database(user, number).scans.estimate(deadline) for number in numbers))
     if any(each is not None for each in counts):
         sections["Keyspace"] = {
@@ -65,7 +65,7 @@ def _encoded(sections: _Sections) -> Encoded:
 
 def _sections(service: Service, user: User | None) -> _Sections:
     metrics, usage = service.gateway.metrics, resource.getrusage(resource.RUSAGE_SELF)
-    uptime_seconds, memory_bytes = int(monotonic() - service.started), _resident_bytes(usage)
+    uptime_seconds, memory_bytes = int(service.clock.monotonic() - service.started), _resident_bytes(usage)
     system = os.uname()
     return {
         "Server": {

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from math import inf
 from secrets import randbelow
-from time import monotonic
 from typing import NamedTuple
 
 from kvbus.errors import ClientError
@@ -70,7 +69,7 @@ class Scans:
 
     async def estimate(self, deadline: float) -> KeyCounts | None:
         """Estimate the size of the keyspace at a bounded cost. If that fails, return the last estimate or None."""
-        if monotonic() >= self._reuse_until:
+        if self._store.clock.monotonic() >= self._reuse_until:
             with suppress(ClientError, RedisError):
                 self._estimate = await self._sample(deadline)
         return self._estimate
@@ -81,15 +80,15 @@ class Scans:
         sampled = [entry.key for entry in page.entries[:: max(1, len(page.entries) // _TTL_SAMPLES)]]
         stored = await self._store.read_with_current_settings(sampled, deadline) if sampled else {}
         ttls_ms = [each.ttl_ms for each in stored.values() if each.ttl_ms is not None]
-        keys, pages, last_start = len(page.entries), 1, (monotonic() + deadline) / 2
-        while page.cursor is not None and pages < _COUNTED_PAGES and monotonic() < last_start:
+        keys, pages, last_start = len(page.entries), 1, (self._store.clock.monotonic() + deadline) / 2
+        while page.cursor is not None and pages < _COUNTED_PAGES and self._store.clock.monotonic() < last_start:
             page = await self._store.scan(b"", page.cursor, _PAGE_KEYS, deadline)
             keys, pages = keys + len(page.entries), pages + 1
         if page.cursor is not None and (await self._store.describe()).placement != "one":
             # A cursor begins with its partition, which is half counted on average.
             keys = round(keys * await self._store.partition_count() / (int.from_bytes(page.cursor[:2]) + 0.5))
         if keys > _PAGE_KEYS:
-            self._reuse_until = monotonic() + _REUSE_SECONDS
+            self._reuse_until = self._store.clock.monotonic() + _REUSE_SECONDS
         return KeyCounts(keys, keys * len(ttls_ms) // max(1, len(stored)), sum(ttls_ms) // max(1, len(ttls_ms)))
 
     async def flush(self) -> None:

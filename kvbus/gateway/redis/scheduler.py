@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from time import monotonic
 
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
@@ -52,7 +51,7 @@ class Scheduler:
         self._ready: list[Job] = []
 
     def submit(self, job: Job) -> None:
-        job.deadline = monotonic() + self.store.timeout_seconds
+        job.deadline = self.store.clock.monotonic() + self.store.timeout_seconds
         for key in job.keys:
             if (queue := self._queues.get(key)) is None:
                 self._queues[key] = [job]
@@ -71,7 +70,7 @@ class Scheduler:
 
     def _start_ready(self) -> None:
         ready, self._ready = self._ready, []
-        too_late = monotonic() + SHORTEST_ATTEMPT_SECONDS
+        too_late = self.store.clock.monotonic() + SHORTEST_ATTEMPT_SECONDS
         batches: dict[tuple[int, int | None, float], list[Group]] = {}
         for job in ready:
             if job.deadline < too_late:
@@ -127,7 +126,10 @@ class Scheduler:
         while waiting:
             first = waiting[0]
             first.deadline = max(first.deadline, group[0].deadline)
-            if waiting is not group and first.deadline - monotonic() < self.store.timeout_seconds * _QUICK_SHARE:
+            if (
+                waiting is not group
+                and first.deadline - self.store.clock.monotonic() < self.store.timeout_seconds * _QUICK_SHARE
+            ):
                 replies: Sequence[Reply] = [_TOO_LATE] * len(waiting)
             else:
                 replies = await execute(self.store, keyspace, waiting)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import resource
 from collections import defaultdict
 from itertools import count
-from time import monotonic
 from typing import NamedTuple
 
 import structlog
 
+from kvbus.gateway.clock import SYSTEM_CLOCK, Clock
 from kvbus.gateway.context import Gateway
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.requests.store import Store
@@ -31,15 +31,15 @@ class Database(NamedTuple):
 class Service:
     """The gateway, and the databases that its Redis clients have used."""
 
-    def __init__(self, gateway: Gateway) -> None:
-        self.gateway = gateway
+    def __init__(self, gateway: Gateway, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.gateway, self.clock = gateway, clock
         self.max_clients = _affordable_clients(gateway.settings.redis_max_clients)
         self.tasks = Tasks()
-        self.started = monotonic()
+        self.started = clock.monotonic()
         self.client_ids = count(1)
         self.accepted_connections = self.rejected_connections = 0
         self._refusals = RefusalLog()
-        self.script_pool = Pool()
+        self.script_pool = Pool(clock)
         self.script_caches: defaultdict[User, ScriptCache] = defaultdict(ScriptCache)
         self._databases: dict[tuple[User, str], Database] = {}
 
@@ -51,7 +51,7 @@ class Service:
         keyspace = self.gateway.settings.databases[number]
         if (user, keyspace) not in self._databases:
             numbers = tuple(each for each, name in self.gateway.settings.databases.items() if name == keyspace)
-            store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms, numbers, self._refusals)
+            store = Store(user, keyspace, self.gateway.settings.redis_deadline_ms, numbers, self._refusals, self.clock)
             self._databases[user, keyspace] = Database(Scheduler(store, self.tasks), Scans(store))
         return self._databases[user, keyspace]
 

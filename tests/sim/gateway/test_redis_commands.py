@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from time import monotonic, time
+from time import time
 
 import pytest
 
@@ -13,7 +13,6 @@ from kvbus.core.typed.values import TypedValue, encode_value
 from kvbus.errors import BadRequest, NoQuorum, RequestTimeout, Unauthorized, Unsupported
 from kvbus.gateway.redis import scheduler
 from kvbus.gateway.redis.commands.table import COMMANDS
-from kvbus.gateway.redis.requests import retries, store
 from kvbus.gateway.redis.session import MAX_QUEUED_BYTES
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
 from tests.sim.redis_fuzzer import fuzz
@@ -369,13 +368,9 @@ def test_retried_write_stays_before_the_next_one(gateway, redis):
     assert redis.pipeline("SET k 1", "APPEND k 2", "GET k") == [OK, 2, b"12"]
 
 
-def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(gateway, redis, monkeypatch):
-    elapsed = [0]
-    for module in (store, scheduler, retries):
-        monkeypatch.setattr(module, "monotonic", lambda: elapsed[0])
-
+def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(gateway, redis):
     def take(seconds):
-        elapsed[0] += seconds
+        gateway.loop.now += seconds
         gateway.client.after["txn"] = lambda: take(seconds)
 
     for seconds, last in ((1, OK), (8, Fails("^TRYAGAIN earlier commands"))):
@@ -412,9 +407,9 @@ def test_minority_side_refuses_a_lock_within_the_deadline():
         assert [alone("GET lock"), together("GET lock")] == [None, None]
         with cluster.partition("n1 | n2,n3"):
             cluster.sleep(5)
-            begun = monotonic()
+            begun = minority.loop.now
             assert alone("SET lock anna NX PX 60000") == Fails("^TRYAGAIN")
-            assert monotonic() - begun < 3
+            assert minority.loop.now - begun < 2
             assert together("SET lock ben NX PX 60000") == OK
         cluster.sleep(5)
         assert alone.pipeline("SET lock anna NX", "GET lock") == [None, b"ben"]

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import sys
 
 import pytest
 
@@ -14,13 +12,7 @@ from tests.sim.redis_gateway import SimulatedGateway, packed, simulated_cluster,
 class Race:
     """A fast gateway whose caller never pauses, and a slow gateway whose reads take 60 ms."""
 
-    def __init__(self, cluster, fast, monkeypatch) -> None:
-        self.now = 1000.0
-        monkeypatch.setattr(fast.loop, "time", lambda: self.now)
-        fakes = {"monotonic": fast.loop.time, "time": fast.loop.time, "random": random.Random(0).random}
-        for module in [each for name, each in sys.modules.items() if name.startswith("kvbus.gateway.redis.")]:
-            for name in fakes.keys() & vars(module):
-                monkeypatch.setattr(module, name, fakes[name])
+    def __init__(self, cluster, fast) -> None:
         self.fast, self.slow = fast, SimulatedGateway(cluster, fast.loop, deadline_ms=4500)
         self.rival, self.caller = fast.connect("typed"), self.slow.connect("typed")
         self.rival_waits = []
@@ -34,23 +26,19 @@ class Race:
         self.slow.client.get_many = read_slowly
 
     def call_rival(self, command) -> None:
-        def has_reply():
-            self.now += 0.001
-            return self.rival.received
-
-        started_at = self.now
+        started_at = self.fast.loop.now
         self.rival.received.clear()
         self.rival.send(packed(command))
-        self.rival.wait(has_reply)
+        self.rival.wait(lambda: self.rival.received)
         assert not self.rival.received.startswith(b"-")
-        self.rival_waits.append(self.now - started_at)
+        self.rival_waits.append(self.fast.loop.now - started_at)
 
 
 @pytest.fixture
-def race(monkeypatch):
+def race():
     cluster = simulated_cluster()
     with simulated_gateway(cluster) as fast:
-        race = Race(cluster, fast, monkeypatch)
+        race = Race(cluster, fast)
         yield race
         fast.loop.run_until_complete(race.slow.service.close())
 

@@ -6,7 +6,6 @@ from mmap import mmap
 
 import pytest
 
-from kvbus.gateway.redis import info as info_module
 from kvbus.gateway.redis import scans
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
 
@@ -39,7 +38,6 @@ def test_info_describes_the_gateway_process():
 
 
 def test_info_counts_the_keys_of_each_database_and_estimates_a_large_one(monkeypatch):
-    monkeypatch.setattr(info_module, "_COUNT_SECONDS", 60.0)
     monkeypatch.setattr(scans, "_COUNTED_PAGES", 1)
     cluster = simulated_cluster()
     with simulated_gateway(cluster) as gateway:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvbus.errors import RequestTimeout
-from kvbus.gateway.redis import execution
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, Fails
 
@@ -78,12 +77,12 @@ def test_the_outcome_stays_unknown_if_the_fence_is_lost_too(cluster, gateway):
     assert redis("SET k mine NX") == Fails("^UNKNOWN")
 
 
-def test_a_slow_failover_does_not_prevent_another_cycle(cluster, gateway, monkeypatch):
-    redis, clock = gateway.connect(), execution.monotonic
+def test_a_slow_failover_does_not_prevent_another_cycle(cluster, gateway):
+    redis = gateway.connect()
     redis("SET k old")
 
     def fail_over():
-        monkeypatch.setattr(execution, "monotonic", lambda: clock() + 8)
+        gateway.loop.now += 8
         cluster.client(keyspace="one").put("k", "other")
 
     gateway.client.before["txn"] = fail_over

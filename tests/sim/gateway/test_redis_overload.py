@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from kvbus.errors import RequestTimeout
-from kvbus.gateway.redis import scheduler
-from kvbus.gateway.redis.requests import retries, store
+from kvbus.gateway.redis.requests import store
 from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, Fails
 
@@ -18,14 +17,12 @@ CONNECTIONS, VALUES = 7, 100
 
 def slow_down(gateway, monkeypatch, call, latency_ms):
     """Let every such call take ``latency_ms`` on a fake clock. Return a list that receives their timeouts."""
-    now, timeouts_ms, send = [0.0], [], getattr(gateway.client, call)
-    for module in (retries, scheduler, store):
-        monkeypatch.setattr(module, "monotonic", lambda: now[0])
+    timeouts_ms, send = [], getattr(gateway.client, call)
 
     async def slow(*arguments, deadline_ms, **options):
         timeouts_ms.append(deadline_ms)
         reply = await send(*arguments, **options)
-        now[0] += min(latency_ms, deadline_ms) / 1000
+        gateway.loop.now += min(latency_ms, deadline_ms) / 1000
         if deadline_ms < latency_ms:
             raise RequestTimeout("no answer")
         return reply

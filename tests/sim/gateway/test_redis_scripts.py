@@ -353,20 +353,27 @@ def test_an_idle_worker_that_has_died_is_replaced(gateway, redis):
     assert redis("EVAL", "return 2", 0) == 2
 
 
-def test_a_transaction_whose_scripts_miss_the_deadline_writes_nothing(cluster):
+def test_a_transaction_whose_scripts_miss_the_deadline_writes_nothing(cluster, monkeypatch):
+    exchange = pool._exchange
+
+    async def take_250_ms(worker, request):
+        gateway.loop.now += 0.25
+        return await exchange(worker, request)
+
+    monkeypatch.setattr(pool, "_exchange", take_250_ms)
     with simulated_gateway(cluster, deadline_ms=500) as gateway:
         redis = gateway.connect("typed")
-        replies = redis.pipeline("MULTI", "SET late 1", *[("EVAL", ENDLESS, 0)] * 2, "EXEC")
+        replies = redis.pipeline("MULTI", "SET late 1", *[("EVAL", "return 1", 0)] * 2, "EXEC")
         assert replies[-1] == Fails("^TRYAGAIN the gateway is busy")
     assert cluster.client().get("late", keyspace="typed").values == []
 
 
 def test_a_script_that_has_started_is_not_cancelled_for_its_wait(gateway, redis, monkeypatch):
-    exchange, clock = pool._exchange, gateway.loop.time
+    exchange = pool._exchange
 
     async def start_late(worker, request):
         # A script may wait for half of the deadline of 15 s.
-        monkeypatch.setattr(gateway.loop, "time", lambda: clock() + 7.5)
+        gateway.loop.now += 7.5
         return await exchange(worker, request)
 
     assert redis("EVAL", ADD, 1, "k") == b"1"

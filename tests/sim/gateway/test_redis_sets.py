@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import count
 from time import process_time
 
 import pytest
@@ -91,10 +90,18 @@ def test_other_connections_are_served_while_a_transaction_runs_or_is_encoded(gat
     assert redis.replies(1) == [[[b"3", b"4"]] * 300]
 
 
-def test_a_transaction_that_runs_out_of_time_writes_nothing_and_fails_alone(redis, monkeypatch):
-    monkeypatch.setattr(evaluation, "monotonic", count(evaluation.monotonic(), 0.02).__next__)
-    found = redis.pipeline("SADD b 5", "MULTI", *["SADD b 6"] * 400, "EXEC")
-    assert (found[0], found[-1]) == (1, Fails("^TRYAGAIN the transaction did not finish"))
+def test_a_transaction_that_runs_out_of_time_writes_nothing_and_fails_alone(gateway, redis, monkeypatch):
+    run = evaluation.run
+
+    def run_slowly(call, view):
+        gateway.loop.now += 0.04
+        return run(call, view)
+
+    monkeypatch.setattr(evaluation, "run", run_slowly)
+    transaction = ["MULTI", *["SADD b 6"] * 400, "EXEC"]
+    assert redis.pipeline(*transaction)[-1] == Fails("^TRYAGAIN the transaction did not finish")
+    found = redis.pipeline("SADD b 5", *transaction)
+    assert (found[0], found[-1]) == (1, Fails("^TRYAGAIN .* nothing was written"))
     assert redis("SMEMBERS b") == [b"3", b"4", b"5"]
 
 

@@ -116,7 +116,7 @@ def test_watch_names_no_key_that_a_reservation_or_a_fence_deletes(cluster, gatew
     cluster.sleep(0.5)
     node.ask(watch, replies.append, patience=5.0)
     cluster.sleep(0.5)
-    own = store.Store(gateway.service.gateway.users.anonymous, "one", 2000, [0], RefusalLog())
+    own = store.Store(gateway.service.gateway.users.anonymous, "one", 2000, [0], RefusalLog(), gateway.service.clock)
     assert [gateway.loop.run_until_complete(own.turns._was_reserved(b"k", 1, reserves=True)) for _ in range(2)] == [
         False,
         True,

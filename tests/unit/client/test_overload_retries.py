@@ -11,6 +11,7 @@ import pytest
 from kvbus.backup.page_writer import with_retries
 from kvbus.client.replies import PutReply
 from kvbus.errors import Overloaded, RequestTimeout
+from kvbus.gateway.clock import SYSTEM_CLOCK
 from kvbus.gateway.redis.requests.retries import retry
 from kvbus.switch.copier import Copier
 
@@ -26,7 +27,6 @@ def pauses(monkeypatch):
         slept.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    monkeypatch.setattr("kvbus.gateway.redis.requests.retries.monotonic", lambda: sum(slept))
     return slept
 
 
@@ -43,10 +43,11 @@ def failing(errors):
 
 def test_gateway_retries_the_refusals_of_a_burst_but_not_those_of_a_sustained_overload(pauses):
     sustained = partial(Overloaded, details={"sustained": True})
+    clock = SYSTEM_CLOCK._replace(monotonic=lambda: sum(pauses))
 
     def succeeds(errors):
         with suppress(Overloaded):
-            return asyncio.run(retry(failing(errors), sum(pauses) + 5, is_repeatable=True)) is STORED
+            return asyncio.run(retry(clock, failing(errors), sum(pauses) + 5, is_repeatable=True)) is STORED
         return False
 
     assert succeeds([Overloaded] * 20)

@@ -6,18 +6,18 @@ import asyncio
 
 import pytest
 
-from kvbus.gateway.redis.scripts import admission
+from kvbus.gateway.clock import SYSTEM_CLOCK
 from kvbus.gateway.redis.scripts.admission import Admission
 
 
 async def use(queue, name, served, seconds=60.0):
-    async with queue.slot(admission.monotonic() + seconds, has_begun=name == "begun"):
+    async with queue.slot(seconds, has_begun=name == "begun"):
         served.append(name)
 
 
-def test_the_excess_is_refused_in_an_overload_but_not_in_a_burst_and_begun_work_goes_first(monkeypatch):
+def test_the_excess_is_refused_in_an_overload_but_not_in_a_burst_and_begun_work_goes_first():
     async def main():
-        queue = Admission(1)
+        queue = Admission(1, SYSTEM_CLOCK._replace(monotonic=lambda: now[0]))
         async with queue.slot(0, has_begun=False):
             now[0] += 0.25
         async with queue.slot(0, has_begun=False):
@@ -31,14 +31,13 @@ def test_the_excess_is_refused_in_an_overload_but_not_in_a_burst_and_begun_work_
         assert await queue.accepts(0)
 
     served, now = [], [0.0]
-    monkeypatch.setattr(admission, "monotonic", lambda: now[0])
     asyncio.run(main())
     assert served == ["begun"] + ["new"] * 100
 
 
 def test_a_slot_is_not_lost_if_its_receiver_is_cancelled():
     async def main():
-        queue = Admission(1)
+        queue = Admission(1, SYSTEM_CLOCK._replace(monotonic=lambda: 0.0))
         async with queue.slot(0, has_begun=False):
             waiting = asyncio.create_task(use(queue, "cancelled", served))
             await asyncio.sleep(0)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from time import monotonic
 from typing import TypeVar
 
 from kvbus.client.failures import Unreachable
 from kvbus.client.overload import is_sustained
 from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge, Unauthorized, WrongType
+from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
 T = TypeVar("T")
@@ -24,6 +24,7 @@ _TEMPORARY = (NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unreachable)
 
 
 async def retry_each(
+    clock: Clock,
     send: Callable[[list[Item], int], Awaitable[Sequence[T | ClientError]]],
     items: Sequence[Item],
     deadline: float,
@@ -35,18 +36,19 @@ async def retry_each(
     After an unknown outcome, an item is sent again only if ``is_repeatable``. Only a success can then replace that
     outcome, because a later rejection says nothing about the earlier attempt.
     """
-    started_at = monotonic()
-    outcomes = list(await send(list(items), _timeout_ms(started_at, deadline, is_repeatable)))
+    started_at = clock.monotonic()
+    outcomes = list(await send(list(items), _timeout_ms(started_at, started_at, deadline, is_repeatable)))
     failed: list[int] = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
     failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
     pause = _FIRST_PAUSE_SECONDS
-    while failed and monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
+    while failed and clock.monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
         if all(is_sustained(outcomes[index]) for index in failed):
             # The client has already retried as often as an overloaded cluster can bear.
             break
         await asyncio.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        retried = await send([items[index] for index in failed], _timeout_ms(started_at, deadline, is_repeatable))
+        timeout_ms = _timeout_ms(started_at, clock.monotonic(), deadline, is_repeatable)
+        retried = await send([items[index] for index in failed], timeout_ms)
         for index, outcome in zip(failed, retried, strict=True):
             earlier = outcomes[index]
             if not isinstance(outcome, ClientError) or (isinstance(earlier, ClientError) and earlier.definite):
@@ -55,7 +57,7 @@ async def retry_each(
     return outcomes
 
 
-async def retry(send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
+async def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
     """Send a single request by the rules of :func:`retry_each`, and raise its error."""
 
     async def attempt(_: list[None], timeout_ms: int) -> list[T | ClientError]:
@@ -64,7 +66,7 @@ async def retry(send: Callable[[int], Awaitable[T]], deadline: float, *, is_repe
         except ClientError as error:
             return [error.as_answer()]
 
-    (outcome,) = await retry_each(attempt, [None], deadline, is_repeatable=is_repeatable)
+    (outcome,) = await retry_each(clock, attempt, [None], deadline, is_repeatable=is_repeatable)
     if isinstance(outcome, ClientError):
         raise outcome
     return outcome
@@ -88,12 +90,11 @@ def _should_retry(outcome: object, is_repeatable: bool) -> bool:
     return isinstance(outcome, ClientError) and (isinstance(outcome, _TEMPORARY) if outcome.definite else is_repeatable)
 
 
-def _timeout_ms(started_at: float, deadline: float, is_repeatable: bool) -> int:
+def _timeout_ms(started_at: float, now: float, deadline: float, is_repeatable: bool) -> int:
     """Return the timeout of one attempt of a request that was first sent at ``started_at``.
 
     A repeatable request leaves time to try again if a node does not respond. Each attempt may take as long as all
     earlier ones together, because a cluster that is merely slow would never answer within a fixed timeout.
     """
-    now = monotonic()
     seconds = min(deadline - now, max(_FIRST_ATTEMPT_SECONDS, now - started_at)) if is_repeatable else deadline - now
     return max(1, int(seconds * 1000) // _TIMEOUT_STEP_MS) * _TIMEOUT_STEP_MS

@@ -11,7 +11,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
 from os import urandom
-from time import monotonic
 from typing import Literal, NamedTuple, cast
 
 from kvbus.client.api.scan import ScanPage
@@ -21,6 +20,7 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, Unsupported, WrongType
+from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.commands.packed import ITEM_MEMORY_BYTES, PackedHash, PackedSet
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
@@ -66,23 +66,24 @@ class Store:
     """
 
     def __init__(
-        self, user: User, keyspace: str, deadline_ms: int, databases: Sequence[int], refusals: RefusalLog
+        self, user: User, keyspace: str, deadline_ms: int, databases: Sequence[int], refusals: RefusalLog, clock: Clock
     ) -> None:
+        self.clock = clock
         self.record_refusal = partial(refusals.record, keyspace)
         self._databases = databases
         self.timeout_seconds = deadline_ms / 1000 - _REPLY_SECONDS
         self.max_read_keys = MIN_READ_KEYS
         """The number of keys that one connection may read at once. It follows the keyspace's value limit."""
-        self.turns = Turns(user.client, keyspace)
+        self.turns = Turns(user.client, keyspace, clock)
         self._user = user
         self._client = user.client
         self._name = keyspace
         self._keep_ttl_refused_until = -inf
-        self._write_budget = WriteBudget()
+        self._write_budget = WriteBudget(clock)
 
     def deadline(self) -> float:
         """Return the deadline of a command that starts now."""
-        return monotonic() + self.timeout_seconds
+        return self.clock.monotonic() + self.timeout_seconds
 
     async def describe(self) -> KeyspaceInfo:
         await self._user.keyspace(self._name)
@@ -117,7 +118,7 @@ class Store:
                 any_type=any_type,
             )
 
-        return await retry_each(send, keys, deadline, is_repeatable=True)
+        return await retry_each(self.clock, send, keys, deadline, is_repeatable=True)
 
     async def read(
         self,
@@ -181,7 +182,7 @@ class Store:
         current = conflict.current
         changed = {key: reply for key, reply in current.items() if reply.rev != stored[key].rev}
         # A conflict omits the values if they are too large together. The changed ones may still fit into a reply.
-        while not (with_ttl or _has_values(changed)) and monotonic() + SHORTEST_ATTEMPT_SECONDS < deadline:
+        while not (with_ttl or _has_values(changed)) and self.clock.monotonic() + SHORTEST_ATTEMPT_SECONDS < deadline:
             expect = {key: stored[key].rev for key in current if key not in changed}
             try:
                 reads = await self._get_if_unchanged(list(changed), expect, deadline)
@@ -202,6 +203,7 @@ class Store:
         self, keys: list[bytes], expect: Mapping[bytes, int], deadline: float
     ) -> list[GetReply]:
         reply = await retry(
+            self.clock,
             lambda timeout_ms: self._client.txn(expect=expect, get=keys, keyspace=self._name, deadline_ms=timeout_ms),
             deadline,
             is_repeatable=True,
@@ -221,6 +223,7 @@ class Store:
 
     async def scan(self, prefix: bytes, cursor: bytes | None, page_keys: int, deadline: float) -> ScanPage:
         return await retry(
+            self.clock,
             lambda timeout_ms: self._client.scan_page(
                 prefix, cursor=cursor, page_keys=page_keys, keyspace=self._name, deadline_ms=timeout_ms
             ),
@@ -240,7 +243,7 @@ class Store:
 
         try:
             async with self._reserve(sum(len(value) for _, value in items), deadline):
-                return await retry_each(send, items, deadline, is_repeatable=not keyspace.is_cp)
+                return await retry_each(self.clock, send, items, deadline, is_repeatable=not keyspace.is_cp)
         except Overloaded as error:
             return [error.as_answer()] * len(items)
 
@@ -254,13 +257,14 @@ class Store:
                 batch, raise_on_error=False, keyspace=self._name, deadline_ms=timeout_ms
             )
 
-        return await retry_each(send, keys, deadline, is_repeatable=not keyspace.is_cp)
+        return await retry_each(self.clock, send, keys, deadline, is_repeatable=not keyspace.is_cp)
 
     async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
         """Write keys that share a tag in a CP keyspace."""
         idempotency_key = urandom(_ID_BYTES)
         async with self._reserve(sum(map(len, items.values())), deadline):
             await retry(
+                self.clock,
                 lambda timeout_ms: self._client.txn(
                     put=items, id=idempotency_key, ttl_ms=ttl_ms, keyspace=self._name, deadline_ms=timeout_ms
                 ),
@@ -279,13 +283,13 @@ class Store:
     async def _commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
         # The expiry time of every existing key is kept, because a touch can add one without changing the revision.
         kept = {key for key, entry in entries.items() if entry.is_written and entry.keeps_ttl and entry.rev}
-        if kept and monotonic() >= self._keep_ttl_refused_until:
+        if kept and self.clock.monotonic() >= self._keep_ttl_refused_until:
             try:
                 await self._transact(entries, kept, deadline)
             except (BadRequest, Unsupported) as error:
                 if rejected_field(error) != "keep_ttl":
                     raise
-                self._keep_ttl_refused_until = monotonic() + _FEATURE_RETRY_SECONDS
+                self._keep_ttl_refused_until = self.clock.monotonic() + _FEATURE_RETRY_SECONDS
             else:
                 return
         key, entry = next(iter(entries.items()), (b"", Entry()))
@@ -293,6 +297,7 @@ class Store:
             # On older nodes, only cas keeps the expiry time. It needs no id, because the revision can match only once.
             value = _for_client(entry.value)
             await retry(
+                self.clock,
                 lambda timeout_ms: self._client.cas(
                     key, value, rev=entry.rev, keep_ttl=True, keyspace=self._name, deadline_ms=timeout_ms
                 ),
@@ -331,7 +336,7 @@ class Store:
                 raise
 
         try:
-            await retry(send, deadline, is_repeatable=True)
+            await retry(self.clock, send, deadline, is_repeatable=True)
         except ClientError as error:
             if error.definite or not conflicts:
                 raise
@@ -370,7 +375,7 @@ class Store:
             )
 
         try:
-            reply = await retry(send, deadline, is_repeatable=True)
+            reply = await retry(self.clock, send, deadline, is_repeatable=True)
         except ClientError:
             return "unknown"
         # After a retry, the id may have been used by the fence itself.
@@ -379,6 +384,7 @@ class Store:
     async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
         idempotency_key = urandom(_ID_BYTES) if keyspace.is_cp else None
         return await retry(
+            self.clock,
             lambda timeout_ms: self._client.incr(
                 key, by, id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
             ),
@@ -391,7 +397,9 @@ class Store:
         if isinstance(update, Increment):
             await self.increment(keyspace, key, update.by, deadline)
         else:
-            await retry(lambda timeout_ms: self._send(key, update, timeout_ms), deadline, is_repeatable=True)
+            await retry(
+                self.clock, lambda timeout_ms: self._send(key, update, timeout_ms), deadline, is_repeatable=True
+            )
 
     async def _send(self, key: bytes, update: Put | Touch | Edit, timeout_ms: int) -> None:
         client, name = self._client, self._name

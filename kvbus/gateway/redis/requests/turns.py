@@ -21,11 +21,10 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import compress
 from math import ceil
-from random import random
-from time import monotonic, time
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.errors import ClientError, Conflict
+from kvbus.gateway.clock import Clock
 
 _SLOT_SECONDS = 0.05
 """All gateways must agree on this length, because a slot's number is the Unix time divided by it."""
@@ -69,7 +68,8 @@ class _HotKey:
 class Turns:
     """The turns of one gateway on the keys of a CP keyspace."""
 
-    def __init__(self, client: AsyncClient, keyspace: str) -> None:
+    def __init__(self, client: AsyncClient, keyspace: str, clock: Clock) -> None:
+        self._clock = clock
         self._client = client
         self._keyspace = keyspace
         self._commits = Counter[bytes]()
@@ -78,7 +78,7 @@ class Turns:
 
     async def taken(self, keys: Sequence[bytes], losses: Losses) -> list[bytes]:
         """Count a commit that is about to write ``keys``, and return those on which others have their turn."""
-        if (now := monotonic()) >= self._forget_at:
+        if (now := self._clock.monotonic()) >= self._forget_at:
             self._forget_at = now + _MEMORY_SECONDS
             self._commits.clear()
             self._hot = {key: hot for key, hot in self._hot.items() if now < hot.contended_until or hot.line.locked()}
@@ -97,34 +97,35 @@ class Turns:
         losses.cycles += 1
         hot_keys = {key: self._hot.setdefault(key, _HotKey()) for key in sorted(keys)[:_MAX_KEYS]}
         for hot in hot_keys.values():
-            hot.contended_until = monotonic() + _MEMORY_SECONDS
+            hot.contended_until = self._clock.monotonic() + _MEMORY_SECONDS
         if hot_keys and losses.line is None:
             line = hot_keys[min(hot_keys)].line
             must_queue = line.locked()
             with suppress(TimeoutError):
-                async with asyncio.timeout(latest_start - monotonic()):
+                async with asyncio.timeout(latest_start - self._clock.monotonic()):
                     await line.acquire()
                     losses.line = line
             if must_queue:
                 return
-        if hot_keys and all(_slot(cycle_seconds) in hot.turn for hot in hot_keys.values()):
+        if hot_keys and all(self._slot(cycle_seconds) in hot.turn for hot in hot_keys.values()):
             return
-        is_taken = any(hot.is_taken and hot.checked_slot == _slot() for hot in hot_keys.values())
-        start = (_slot() + 1) * _SLOT_SECONDS if is_taken else time() + random() * min(2 * cycle_seconds, _SLOT_SECONDS)
-        if (is_taken or losses.cycles > 1) and monotonic() - losses.since >= _SLOT_SECONDS:
+        is_taken = any(hot.is_taken and hot.checked_slot == self._slot() for hot in hot_keys.values())
+        pause_seconds = self._clock.random() * min(2 * cycle_seconds, _SLOT_SECONDS)
+        start = (self._slot() + 1) * _SLOT_SECONDS if is_taken else self._clock.time() + pause_seconds
+        if (is_taken or losses.cycles > 1) and self._clock.monotonic() - losses.since >= _SLOT_SECONDS:
             # A turn has room for two cycles. It grows if earlier turns were too short.
             losses.turns += 1
             slots = min(ceil(2 * cycle_seconds / _SLOT_SECONDS) * losses.turns, _MAX_TURN_SLOTS)
             # Without a turn, for example because the user may only read, the random pause remains.
             with suppress(ClientError):
-                turn = await self._reserve(list(hot_keys), slots, _slot(latest_start - monotonic()))
+                turn = await self._reserve(list(hot_keys), slots, self._slot(latest_start - self._clock.monotonic()))
                 for hot in hot_keys.values():
                     hot.turn, hot.contended_until = turn, latest_start + _MEMORY_SECONDS
                 start = turn.start * _SLOT_SECONDS
-        await asyncio.sleep(min(start - time(), latest_start - monotonic()))
+        await asyncio.sleep(min(start - self._clock.time(), latest_start - self._clock.monotonic()))
 
     async def _is_taken(self, key: bytes) -> bool:
-        hot, slot = self._hot.setdefault(key, _HotKey()), _slot()
+        hot, slot = self._hot.setdefault(key, _HotKey()), self._slot()
         if slot in hot.turn:
             return False
         if hot.checked_slot != slot:
@@ -136,8 +137,8 @@ class Turns:
     async def _reserve(self, keys: Sequence[bytes], slots: int, last_slot: int) -> range:
         """Reserve the first run of ``slots`` free slots. The result is shorter if none starts by ``last_slot``."""
         # The reservation must arrive before the other gateways check the slot.
-        start = stop = _slot(_SLOT_SECONDS / 4) + 1
-        while stop - start < slots and max(start, _slot()) <= last_slot:
+        start = stop = self._slot(_SLOT_SECONDS / 4) + 1
+        while stop - start < slots and max(start, self._slot()) <= last_slot:
             wanted = [(key, slot) for slot in range(stop, start + slots) for key in keys]
             stop = start + slots
             taken = await asyncio.gather(*(self._was_reserved(*each, reserves=True) for each in wanted))
@@ -162,6 +163,5 @@ class Turns:
             return False
         return reply.replayed
 
-
-def _slot(seconds_from_now: float = 0.0) -> int:
-    return int((time() + seconds_from_now) / _SLOT_SECONDS)
+    def _slot(self, seconds_from_now: float = 0.0) -> int:
+        return int((self._clock.time() + seconds_from_now) / _SLOT_SECONDS)

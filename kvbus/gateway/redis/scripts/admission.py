@@ -7,7 +7,8 @@ from collections import OrderedDict
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from random import uniform
-from time import monotonic
+
+from kvbus.gateway.clock import Clock
 
 _QUEUE_SECONDS = 1.0
 """During an overload, the queue holds only as much work as the workers can do in this time."""
@@ -25,7 +26,8 @@ class Admission:
     refuses the excess before it causes any work.
     """
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, clock: Clock) -> None:
+        self._clock = clock
         # A slot is free only while nobody waits.
         self._slots = self._free = slots
         self._begun = OrderedDict[asyncio.Event, None]()
@@ -35,7 +37,7 @@ class Admission:
 
     async def accepts(self, latest_reply: float) -> bool:
         """Return whether a new script should read its keys and join the queue. ``latest_reply`` is a monotonic time."""
-        now, queued_seconds = monotonic(), len(self._new) * self._mean_run_seconds / self._slots
+        now, queued_seconds = self._clock.monotonic(), len(self._new) * self._mean_run_seconds / self._slots
         if now >= self._overloaded_until or queued_seconds <= _QUEUE_SECONDS:
             return True
         self._overloaded_until = now + _OVERLOAD_SECONDS
@@ -48,12 +50,12 @@ class Admission:
         if self._free:
             self._free -= 1
         else:
-            await self._wait(latest_start - monotonic(), has_begun)
-        started_at = monotonic()
+            await self._wait(latest_start - self._clock.monotonic(), has_begun)
+        started_at = self._clock.monotonic()
         try:
             yield
         finally:
-            self._mean_run_seconds += _SMOOTHING * (monotonic() - started_at - self._mean_run_seconds)
+            self._mean_run_seconds += _SMOOTHING * (self._clock.monotonic() - started_at - self._mean_run_seconds)
             self._release()
 
     async def _wait(self, seconds: float, has_begun: bool) -> None:
@@ -63,7 +65,7 @@ class Admission:
             async with asyncio.timeout(seconds):
                 await admitted.wait()
         except BaseException:
-            self._overloaded_until = monotonic() + _OVERLOAD_SECONDS
+            self._overloaded_until = self._clock.monotonic() + _OVERLOAD_SECONDS
             if admitted.is_set():
                 self._release()
             else:

@@ -12,6 +12,7 @@ from contextlib import suppress
 import cbor2
 import structlog
 
+from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.scripts.admission import Admission
 from kvbus.gateway.redis.scripts.messages import (
     LENGTH,
@@ -37,8 +38,9 @@ class WorkerFailed(Exception):
 class Pool:
     """Starts workers on demand. A worker has no credentials, and sees only the keys of its current script."""
 
-    def __init__(self) -> None:
-        self.admission = Admission(MAX_WORKERS)
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.admission = Admission(MAX_WORKERS, clock)
         self._starting = asyncio.Lock()
         self._busy = 0
         self._idle: list[Process] = []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from random import getrandbits
-from time import monotonic
 from weakref import WeakKeyDictionary
 
 from kvbus.gateway.redis.replies import Encoded, RedisError, Reply
@@ -136,7 +135,7 @@ class Script:
         return result
 
     async def _run_in_worker(self, view: View, attempt: Attempt) -> Result:
-        if (seconds := attempt.deadline - monotonic()) <= 0:
+        if (seconds := attempt.deadline - self.pool.clock.monotonic()) <= 0:
             raise TimeoutError
         denial = "" if attempt.denial is None else f"{attempt.denial.code} {attempt.denial.message}"
         request = Request(
