@@ -112,9 +112,9 @@ class ClientShell:
         if not links.changed:
             return
         links.changed = False
-        for address in [known for known in self._connections if known not in links.addresses]:
+        for address in [known for known in self._connections if known not in links.nodes]:
             self._network.disconnect(self._connections.pop(address))
-        for address in links.addresses:
+        for address in links.nodes:
             if address not in self._connections:
                 self._connections[address] = self._network.connect(
                     self.end,

@@ -100,11 +100,6 @@ class NodeLinks:
         self._usable: dict[str, None] = {}
 
     @property
-    def addresses(self) -> list[str]:
-        """The addresses to which the client should be connected."""
-        return list(self.nodes)
-
-    @property
     def all_unauthorized(self) -> bool:
         """Whether authentication failed at every node, so that waiting is pointless."""
         return all(node.is_unauthorized for node in self.nodes.values())
@@ -135,7 +130,7 @@ class NodeLinks:
 
     def renew(self) -> None:
         """Stop sending on the current connections, and replace each one when its replies have arrived."""
-        for address in filter(self.is_up, self.addresses):
+        for address in filter(self.is_up, self.nodes):
             self.set(address, LinkState.CONNECTING)
             self.outdated[address] = None
 

@@ -82,7 +82,7 @@ class RetryPolicy:
 
         Only a minority of the nodes is avoided. A full cluster therefore gets few retries, and reads keep their routes.
         """
-        others = [each for each in self._links.addresses if each != address]
+        others = [each for each in self._links.nodes if each != address]
         if sum(Reason.READ_ONLY in self._links.rank(each, now) for each in others) >= max(len(others) // 2, 1):
             return False
         if not any(map(self._links.is_up, others)):

@@ -269,7 +269,7 @@ class ClientMachine:
             with suppress(MalformedReply):
                 table = RoutingTable.from_reply(topology)
                 self._refuse(self._handshakes.apply_topology(table))
-                self.links.set_members((*self.links.addresses, *table.members))
+                self.links.set_members((*self.links.nodes, *table.members))
 
     def flush(self, now: float) -> list[Send]:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
@@ -505,7 +505,7 @@ class ClientMachine:
         self.links.set(address, state)
         if state is not LinkState.CONNECTED:
             self._lost(address, now)
-        elif address in self.links.addresses:
+        elif address in self.links.nodes:
             self._handshakes.connected(address)
 
     def link_failed(self, address: str, reason: str, *, is_refused: bool = False) -> None:

@@ -85,12 +85,11 @@ class SocketPool:
         links = self.machine.links
         if links.changed:
             links.changed = False
-            wanted = links.addresses
-            for address in [known for known in (*self.connections, *self._rotations) if known not in wanted]:
+            for address in [known for known in (*self.connections, *self._rotations) if known not in links.nodes]:
                 self._rotations.pop(address, None)
                 if address in self.connections:
                     self._drop(self.connections.pop(address))
-            for address in wanted:
+            for address in links.nodes:
                 if address not in self.connections and address not in self._rotations:
                     self._rotations[address] = AddressRotation(self._resolver, address, monotonic())
             self._next_attempt_at = 0.0

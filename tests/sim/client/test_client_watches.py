@@ -46,7 +46,7 @@ def test_watch_follows_all_keys_through_one_node_while_other_nodes_fail(keyspace
         assert dict(read(watch)) == dict.fromkeys(keys, value)
         cluster.start(name)
         cluster.wait_converged()
-    assert len(shell.machine.links.addresses) == 1
+    assert len(shell.machine.links.nodes) == 1
 
 
 @pytest.mark.parametrize("old", ["relay", "member"])

@@ -173,10 +173,10 @@ def test_direct_routing_waits_while_the_first_address_is_still_tried() -> None:
 
 def test_machine_connects_to_all_addresses_in_the_topology() -> None:
     machine = introduced()
-    assert machine.links.addresses == [A, B, C]
+    assert list(machine.links.nodes) == [A, B, C]
     machine.link_changed(B, LinkState.DOWN, 2.0)
     sent(machine, get(b"k"), now=2.0)
-    assert machine.links.addresses == [A, B, C]
+    assert list(machine.links.nodes) == [A, B, C]
 
 
 def test_an_unusable_topology_changes_nothing() -> None:
@@ -184,7 +184,7 @@ def test_an_unusable_topology_changes_nothing() -> None:
     up(machine, A)
     (asked,) = machine.flush(0.0)
     answer(machine, asked, **{**topology([(0, 9)])})
-    assert machine.links.addresses == [A]
+    assert list(machine.links.nodes) == [A]
     assert [send.address for send in sent(machine, get(b"k"))] == [A]
 
 

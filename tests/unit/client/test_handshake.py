@@ -144,7 +144,7 @@ def test_node_with_a_wildcard_address_is_reached_at_the_given_address() -> None:
         connected(machine, A, OURS, "n1")
         (asked,) = machine.flush(0.0)
         answer(machine, asked, **{**topology([(0,)], [A]), "nodes": [{"name": "n1", "client": advertised}]})
-        assert machine.links.addresses == [A]
+        assert list(machine.links.nodes) == [A]
         assert [send.address for send in sent(machine, put(b"k"))] == [A]
 
 
