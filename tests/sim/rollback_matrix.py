@@ -65,9 +65,9 @@ CASES = [
 ]
 
 
-def cluster(seed=1, **options):
+def cluster(seed=1, groups=2, **options):
     storage = EngineSettings(memory_bytes=64 << 20, **options)
-    world = settled_world(3, seed=seed, partitions=2, raft_groups=2, keyspaces=KEYSPACES, storage=storage)
+    world = settled_world(3, seed=seed, partitions=groups, raft_groups=groups, keyspaces=KEYSPACES, storage=storage)
     await_ready(world)
     return world
 
@@ -118,7 +118,8 @@ class Ledger:
 
 def run(case):
     """Run one case. An assertion fails if an acknowledged write is missed or lost, or if a node stays unready."""
-    world = cluster()
+    # With four groups, n1 is a follower in one of them even while n3 is down.
+    world = cluster(groups=4 if case.state == "interrupted" else 2)
     ledger, victim = Ledger(world), world.processes["n1"]
     ledger.write(b"old")
     world.timeline.run(REPORT_SECONDS)
@@ -136,7 +137,7 @@ def run(case):
     if case.state == "interrupted":
         # A follower's log ends with the entry that it has just acknowledged.
         follows = [key for key in KEYS if victim.node.modes["cp"].leaders()[world.partition_of("ledger", key)] != 0]
-        ledger.write(b"last", follows[:1], via="n2", keyspaces=["ledger"])
+        ledger.write(b"last", [follows[0]], via="n2", keyspaces=["ledger"])
     world.kill("n1") if case.loss == "image" or case.state != "stopped" else stop(world, "n1")
     if case.down:
         world.kill("n2")

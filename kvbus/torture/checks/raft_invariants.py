@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from typing import Protocol, cast
 
@@ -40,8 +40,13 @@ def raft_groups_of(process: Process) -> Mapping[int, Group]:
     return cast("_RaftMode", process.node.modes["cp"]).groups if "cp" in process.node.modes else {}
 
 
-def assert_replica_invariants(world: World, checked_epoch: int = 0, used: frozenset[_Replica] = frozenset()) -> None:
-    """Make every running node check its topology and replicas, now and periodically for the rest of the run."""
+def assert_replica_invariants(
+    world: World, unaware: Container[str] = (), checked_epoch: int = 0, used: frozenset[_Replica] = frozenset()
+) -> None:
+    """Make every running node check its topology and replicas, now and periodically for the rest of the run.
+
+    ``unaware`` holds the nodes that have been rolled back and cannot know it yet. The caller keeps it up to date.
+    """
     for process in world.processes.values():
         if process.is_up and process.node.topology.epoch > checked_epoch:
             process.node.topology.state.check_invariants()
@@ -49,19 +54,21 @@ def assert_replica_invariants(world: World, checked_epoch: int = 0, used: frozen
         for name in ("ap", "cp"):
             if process.is_up and name in process.node.modes:
                 cast("_CheckedMode", process.node.modes[name]).check_invariants()
-    repeat = partial(assert_replica_invariants, world, checked_epoch, _assert_emptied_replicas_learn(world, used))
+    used = _assert_emptied_replicas_learn(world, unaware, used)
+    repeat = partial(assert_replica_invariants, world, unaware, checked_epoch, used)
     world.timeline.at(world.timeline.now + _ASSERTION_SECONDS, repeat)
 
 
-def _assert_emptied_replicas_learn(world: World, used: frozenset[_Replica]) -> frozenset[_Replica]:
+def _assert_emptied_replicas_learn(
+    world: World, unaware: Container[str], used: frozenset[_Replica]
+) -> frozenset[_Replica]:
     """Assert that no empty voter is in ``used``, the replicas that have had durable entries. Return the updated set."""
     for name, process in world.processes.items():
         if process.is_up:
             for group_id, group in raft_groups_of(process).items():
                 if (group.me, group_id) in used:
-                    # A node that starts from a disk image learns of its loss when its first link comes up.
-                    may_vote = not group.log.learner_generation and process.node.links.reachable() != 1 << group.me
-                    assert group.log.last_index or not may_vote, f"{name} votes with an emptied log"
+                    is_empty_voter = not (group.log.last_index or group.log.learner_generation)
+                    assert not is_empty_voter or name in unaware, f"{name} votes with an emptied log"
                 elif group.log.durable_index and group.log.applied_index:
                     used |= {(group.me, group_id)}
     return used

@@ -24,6 +24,7 @@ class Losses:
         ap_writes_after: Any AP write that started before this time may have lost two replicas at once.
         ap_deletes_after: An AP delete that started before this time may have been undone by a restored backup or a
             truncated log.
+        unaware: The nodes that have been rolled back and have not yet met a peer that knows it.
     """
 
     def __init__(self, world: World, injector: FaultInjector) -> None:
@@ -38,6 +39,7 @@ class Losses:
         # The nodes that have ever lost data, and the evidence of those that were rebuilt although they have not.
         self._has_lost: set[str] = set()
         self._false_alarms: dict[str, str] = {}
+        self.unaware: set[str] = set()
         self.weak_writes_after = self.ap_writes_after = self.ap_deletes_after = -inf
 
     def poll(self) -> None:
@@ -55,14 +57,17 @@ class Losses:
                 is_behind = bool(process.node.topology.witnesses) and process.node.is_catching_up()
                 self._lacks_data[name] = process.node.lacks_data() or is_behind
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
+        self.unaware.intersection_update(self._pending, self._world.members())
 
     def _record_power_failures_and_rebuilds(self) -> None:
         for name, process in self._world.processes.items():
             if process.config.storage.sync != "batch":
                 self.ap_writes_after = max(self.ap_writes_after, process.lost_power_at)
                 self.weak_writes_after = max(self.weak_writes_after, process.lost_power_at)
-            if process.is_up and process.assembly.handshake.is_rebuilding and name not in self._has_lost:
-                self._false_alarms[name] = process.assembly.handshake.rollbacks.loss or "a peer asked for it"
+            if process.is_up and process.assembly.handshake.is_rebuilding:
+                self.unaware.discard(name)
+                if name not in self._has_lost:
+                    self._false_alarms[name] = process.assembly.handshake.rollbacks.loss or "a peer asked for it"
 
     def verdict(self) -> Verdict:
         """Check that no node was rebuilt without a loss."""

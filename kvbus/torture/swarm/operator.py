@@ -263,13 +263,14 @@ class Operator:
     def _force_remove(self, names: list[str], via: str) -> bool:
         """Force-remove members with one command, even while another member is being rebuilt.
 
-        Return False, which postpones the removal, if another node has corrupt tables or a truncated log. The cluster
-        may be unaware of such damage.
+        Return False, which postpones the removal, if another node has corrupt tables, a truncated log or an
+        unnoticed rollback. The cluster may be unaware of such damage.
         """
         world, losses = self._world, self.losses
         if not (names := [name for name in names if self._is_managed(name)]):
             return True
-        if any([other] != names for other in (*self.injector.corrupted, *self._truncating, *self._truncated)):
+        damaged = *self.injector.corrupted, *self._truncating, *self._truncated, *losses.unaware
+        if any([other] != names for other in damaged):
             return False
         nodes, started_at = mask_of([world.topology.index[name] for name in names]), world.timeline.now
         is_second_loss = not all(map(losses.can_lose, names))

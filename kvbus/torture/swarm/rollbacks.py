@@ -137,6 +137,7 @@ class Rollback:
             process.disk = image.disk
         world.log_event(self._name, "rolled back")
         self._losses.add(self._name, partial(self._is_rebuilt, highest_incarnation))
+        self._losses.unaware.add(self._name)
         self._losses.ap_deletes_after = world.timeline.now
         self._start_damaged(self._name)
 

@@ -164,7 +164,7 @@ class SwarmScenario:
     def run(self) -> None:
         """Run the plan up to the final reads."""
         plan, world, operator, timeline = self._plan, self._world, self._operator, self._world.timeline
-        assert_replica_invariants(world)
+        assert_replica_invariants(world, self._operator.losses.unaware)
         assert_time_indexes(world, Random(plan.seed))
         self._connect()
         if not self._recover("at the first start"):
