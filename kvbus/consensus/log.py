@@ -205,9 +205,11 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. Nothing was changed.
         """
-        after_lsn = self._storage.apply(self._group_id, self.last_index, (), ())
-        self.reload()
-        self.hard_state_lsn = after_lsn
+        # The snapshot of a replica that has applied nothing is complete as soon as it begins.
+        if self.last_index:
+            after_lsn = self._storage.apply(self._group_id, self.last_index, (), ())
+            self.reload()
+            self.hard_state_lsn = after_lsn
 
     def save_hard_state(self, term: int, vote: int) -> None:
         """Persist the current term and the vote in that term. A ``vote`` of 0 means no vote.

@@ -149,6 +149,15 @@ def test_learner_reports_lost_entries() -> None:
     assert follower.group.log.learner_generation > first
 
 
+def test_snapshot_of_a_replica_without_entries_can_be_installed() -> None:
+    engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
+    log = GroupLog(engine.raft_log, 0, 1)
+    log.append(1, [1], [b""])
+    log.begin_snapshot(0, 0)
+    log.end_snapshot()
+    assert (log.is_complete, log.last_index) == (True, 0)
+
+
 def test_leader_resends_acknowledged_entries_that_a_follower_lost() -> None:
     engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=lambda: 0.0)
     log = GroupLog(engine.raft_log, 0, 1)
