@@ -44,7 +44,7 @@ class PeerHandshakes:
             if refusal.is_outdated:
                 acceptor.receive_offer(initiator.assembly.handshake.offer())
             return False
-        if acceptor.is_hung:
+        if self._processes[acceptor_index].is_hung:
             # A stalled disk has blocked the acceptor, which saves the result of its check before it replies.
             return False
         acceptor.on_hello(initiator_index)
