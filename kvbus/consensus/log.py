@@ -44,6 +44,7 @@ class GroupLog:
     Attributes:
         vote: The node index of the candidate that this replica voted for in ``term`` plus 1, or 0 for no vote.
         first_index: The index of the first entry that has not been trimmed.
+        last_term: The term of the last entry. It stays readable between a failed append and :meth:`reload`.
         learner_id: 0 for a voter. For a learner (see :mod:`.quorum`), a number that increases each time that it loses
             its state.
         hard_state_lsn: The LSN that must be durable before a message may report the hard state.
@@ -81,7 +82,7 @@ class GroupLog:
         if not self._has_voter_mark or self.applied_index > self.last_index:
             self._become_learner()
         self.is_complete = self.first_index - 1 <= self.applied_index <= self.last_index
-        self._last_term = self.term_at(self.last_index)
+        self.last_term = self.term_at(self.last_index)
         self.durable_index = self.last_index if self.is_complete else 0
         self.size_bytes = _size(self.entries(self.first_index, self.last_index))
         self.hard_state_lsn = self.append_lsn = Lsn(0)
@@ -241,7 +242,7 @@ class GroupLog:
         Raises:
             ReadOnly: The disk is full. Nothing was saved.
         """
-        is_up_to_date = (request.last_term, request.last_index) >= (self.term_at(self.last_index), self.last_index)
+        is_up_to_date = (request.last_term, request.last_index) >= (self.last_term, self.last_index)
         vote = self.vote if request.term == self.term else 0
         is_granted = is_up_to_date and request.term >= self.term and vote in (0, candidate + 1)
         new_vote = candidate + 1 if is_granted else vote
@@ -268,7 +269,7 @@ class GroupLog:
         self.size_bytes += size_bytes
         self.unapplied_bytes += size_bytes
         self.last_index = first + len(entries) - 1
-        self._last_term = terms[-1] if terms else self.term_at(self.last_index)
+        self.last_term = terms[-1] if terms else self.term_at(self.last_index)
         self._unsynced.append((self.append_lsn, self.last_index))
 
     def persisted(self, lsn: Lsn) -> None:
@@ -282,7 +283,7 @@ class GroupLog:
     def check_invariants(self) -> None:
         """Assert the invariants that need reads of the commit log. Only the simulator calls this."""
         assert self.durable_index <= self.last_index, "only existing entries are durable"
-        assert self._last_term == self.term_at(self.last_index), "the cached term is that of the last entry"
+        assert self.last_term == self.term_at(self.last_index), "the cached term is that of the last entry"
         if self.is_complete:
             assert self.first_index - 1 <= self.applied_index <= self.last_index, "unapplied entries are in the log"
 
@@ -329,7 +330,7 @@ class GroupLog:
         An entry that has been trimmed was committed, so it counts as a match.
         """
         if index >= self.last_index or not self.is_complete:
-            return index == self.last_index and term == self._last_term and self.is_complete
+            return index == self.last_index and term == self.last_term and self.is_complete
         return index < self.first_index - 1 or self.term_at(index) == term
 
     def find_conflict_by_term(self, index: int, term: int, commit: int) -> int:
@@ -353,7 +354,7 @@ class GroupLog:
             DivergenceError: The leader's log contradicts this one.
             ReadOnly: The disk is full. Nothing was changed.
         """
-        if previous_index == self.last_index and previous_term == self._last_term and self.is_complete and terms:
+        if previous_index == self.last_index and previous_term == self.last_term and self.is_complete and terms:
             self.append(previous_index + 1, terms, entries)
             return True
         self.check_leader_entry(previous_index, previous_term, commit)

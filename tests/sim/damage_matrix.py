@@ -102,9 +102,10 @@ class Image:
         wait_for(world, lambda: not world.processes[VICTIM].is_up)
 
     def _await_ready(self, world):
-        nodes = [world.processes[name].node for name in world.members()]
         for _ in range(4 * _REPAIR_SECONDS):
             world.timeline.run(0.25)
+            # A node that has gone back in time restarts.
+            nodes = [world.processes[name].node for name in world.members()]
             if all(node.is_ready() for node in nodes):
                 return
         raise AssertionError([node.unready_reasons() for node in nodes])

@@ -105,7 +105,7 @@ class CpExporter:
     def remains(self) -> dict[int, tuple[int, int, int]]:
         """Rank this node's replicas as a Raft election would: by the term and the index of their last entries."""
         ranks = {
-            group_id: (1, log.term_at(log.last_index), max(log.last_index, log.applied_index))
+            group_id: (1, log.last_term, max(log.last_index, log.applied_index))
             for group_id, log in self._intact_logs().items()
         }
         return {

@@ -227,9 +227,7 @@ class CpMode(Mode):
                 caught_up = mask_of([context.me, *peers])
             if not log.learner_generation:
                 has_data = int(is_intact and log.is_complete)
-                states[group_id] = ReplicaState(
-                    has_data, log.term, log.term_at(log.last_index), log.last_index, caught_up
-                )
+                states[group_id] = ReplicaState(has_data, log.term, log.last_term, log.last_index, caught_up)
         return states
 
     def open(self, keyspace: Keyspace) -> None:

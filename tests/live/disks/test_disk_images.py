@@ -169,8 +169,9 @@ def test_manual_saves_the_data_of_a_diverged_node(machines, tmp_path):
             for key in keys:
                 client.put(key, b"paid")
 
-    image = machines.take_image("n1")
+    # n3 stops first, so that it has not seen n1 beyond the image.
     nodes.terminate("n3")
+    image = machines.take_image("n1")
     put("n1", lost := [b"lost %d" % number for number in range(20)])
     nodes.terminate("n2")
     machines.restore("n1", image)
