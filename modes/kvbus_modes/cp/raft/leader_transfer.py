@@ -78,7 +78,7 @@ class LeaderTransfer:
         if unreachable & ~self._unreachable or better_linked & ~self._better_linked:
             self._return_at = now + _BROKEN_LINK_SECONDS
         self._unreachable, self._avoided, self._better_linked = unreachable, avoided, better_linked
-        if accusers := self._flagged(AVOIDS_ONLY_RECEIVER):
+        if accusers := self._flagged(AVOIDS_ONLY_RECEIVER) & ~self._worse_linked():
             self._yield_to(accusers, now, output)
         if self.is_witness or now < self._return_at:
             return
@@ -109,6 +109,10 @@ class LeaderTransfer:
 
     def _flagged(self, flag: int) -> NodeMask:
         return mask_of([peer for peer, flags in self.peer_flags.items() if flags & flag]) & self._links.reachable()
+
+    def _worse_linked(self) -> NodeMask:
+        """Return the peers that lack a link, if this node lacks none. They would be worse leaders."""
+        return 0 if self._unreachable else self._flagged(REACHES_SOME)
 
     def _yield_to(self, accusers: NodeMask, now: float, output: Output) -> None:
         """Give up the groups in which most of the other voters avoid this node, and no other."""
@@ -142,7 +146,7 @@ class LeaderTransfer:
         if not self._avoided and self._flagged(AVOIDS_SOME) & mask_of(owners):
             # Another owner knows of a bad member, which this node may have missed because it has restarted.
             return [self._me]
-        excluded = 0 if self._unreachable else self._flagged(REACHES_SOME)
+        excluded = self._worse_linked()
         return [owner for owner in owners if not excluded >> owner & 1]
 
     def _preferred_leader(self, owners: Sequence[NodeIndex], healthy: NodeMask) -> NodeIndex:
