@@ -15,6 +15,7 @@ import pytest
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
+from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.local_cluster import run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.private_mounts import PrivateMounts, make_image, need_images
@@ -162,7 +163,7 @@ def test_cluster_starts_from_images_that_were_taken_seconds_apart(machines):
 
 
 def test_manual_saves_the_data_of_a_diverged_node(machines, tmp_path):
-    nodes, place = machines.nodes, ("--dir", str(machines.nodes.folder))
+    nodes, place, started_at = machines.nodes, ("--dir", str(machines.nodes.folder)), monotonic()
 
     def put(name, keys):
         with nodes.client(name, keyspace="ledger", deadline_ms=15_000) as client:
@@ -190,6 +191,8 @@ def test_manual_saves_the_data_of_a_diverged_node(machines, tmp_path):
     backup = run_kvbus("backup", saved, "--cl", "one", "--node", "n2", *place)
     assert "keys of default, ledger" in backup.stdout, backup.stderr
     machines.wipe("n2")
+    # Each of the three earlier starts of n2 has used the incarnation of one interval.
+    sleep(max(0, started_at + 3 * INCARNATION_SECONDS - monotonic()))
     machines.launch("n2")
     machines.wait_until_ready()
     restore = run_kvbus("restore", saved, "--if-absent", *place)
