@@ -43,6 +43,18 @@ async def check_delete(client, key):
     assert (await done(client.get(key))).value is None
 
 
+async def check_exists(client, key):
+    assert await done(client.exists(key)) is False
+    await done(client.put(key, "v"))
+    assert await done(client.exists(key)) is True
+
+
+async def check_delete_prefix(client, key):
+    await done(client.put_many({key: "v", key + b"child": "v"}, raise_on_error=True))
+    assert await done(client.delete_prefix(key)) == 2
+    assert [reply.value for reply in await done(client.get_many([key, key + b"child"]))] == [None, None]
+
+
 async def check_cas(client, key):
     reply = await done(client.cas(key, "v", rev=0, keyspace="bank"))
     assert (await done(client.get(key, keyspace="bank"))).rev == reply.rev
@@ -138,6 +150,8 @@ async def check_node_requests(client, _):
 CHECKS = {
     **dict.fromkeys(("put", "get"), check_put_and_get),
     "delete": check_delete,
+    "exists": check_exists,
+    "delete_prefix": check_delete_prefix,
     "cas": check_cas,
     "incr": check_incr,
     "txn": check_txn,
