@@ -368,8 +368,11 @@ class Node:
                     self.links.record_congestion(peer, delay_seconds, tick.now)
             elif frame[:1] == BACKLOG and BACKLOG in self._node_frame_kinds:
                 self._storage_backlog.record_report(peer, frame, tick.now)
-            elif frame == STOPPING and STOPPING in self._node_frame_kinds:
-                self.outages.record_notice(peer)
+            elif frame[:1] == STOPPING and STOPPING in self._node_frame_kinds:
+                if frame == STOPPING:
+                    self.outages.record_notice(peer)
+                else:
+                    self.metrics.peer_protocol_errors_total += 1
         if self.clock is not None:
             tick = self._step_clock(self.clock, tick, out)
         if self._watch_relay is not None:

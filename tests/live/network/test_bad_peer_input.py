@@ -108,7 +108,7 @@ def test_invalid_hello_is_rejected_with_a_fix_counted_and_logged(cluster: LocalC
         "correct [cluster] initial_members": replace(good, name="n1"),
         "make [cluster] and [keyspaces] equal": replace(good, agreement="0" * 32),
         "another data directory": replace(good, node_id="f" * 32),
-        "stop the older process": replace(good, incarnation=0),
+        "stop the older one": replace(good, incarnation=0),
     }
     for fix, hello in wrong.items():
         is_fenced = (hello.version, hello.cluster, hello.name) == (good.version, good.cluster, good.name)

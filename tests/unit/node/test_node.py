@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from kvbus.cluster.peer_outages import STOPPING
+from kvbus.core.links import Impairment
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
@@ -106,6 +108,14 @@ def test_frames_go_to_the_mode_of_their_kind_and_others_are_counted() -> None:
     tick.frames = [(NodeIndex(1), frame) for frame in (b"", b"\x01", b"\xff", b"\x10", b"\x20")]
     stepped(machine, tick)
     assert machine.metrics.peer_protocol_errors_total == 5
+
+
+def test_stop_notice_with_a_payload_is_counted_and_ignored() -> None:
+    machine = node("ap")
+    tick = Tick(1.0, 1000)
+    tick.frames = [(NodeIndex(1), STOPPING + b"x")]
+    stepped(machine, tick)
+    assert (machine.metrics.peer_protocol_errors_total, machine.links.marked[Impairment.STOPPING]) == (1, 0)
 
 
 def test_frame_from_a_peer_clears_its_silent_state() -> None:
