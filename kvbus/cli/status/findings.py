@@ -97,7 +97,8 @@ def member_state(node: NodeView, report: NodeReport) -> MemberState:
     if node.is_hung and not report.stats:
         return MemberState("hung", "bad", f"is hung: it is connected but does not respond; {_HUNG_ADVICE}")
     if is_flapping and node.status != "down":
-        return MemberState("flapping", "bad", f"is flapping: {_FLAPPING_ADVICE}")
+        silence = "" if report.stats else " and does not answer"
+        return MemberState("flapping", "bad", f"is flapping{silence}: {_FLAPPING_ADVICE}")
     if node.status != "up":
         how = "answers here, but" if report.stats else "does not answer, and"
         problem = f"is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"

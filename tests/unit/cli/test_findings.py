@@ -82,6 +82,12 @@ def test_member_is_hung_if_a_peer_reports_it_or_its_fsync_does_not_return():
     ]
 
 
+def test_flapping_does_not_hide_that_a_member_does_not_answer():
+    members = [view("n1"), *(replace(view(name), conditions=("flapping",)) for name in ("n2", "n3"))]
+    found = findings_for({}, members, account("n1"), account("n2"))
+    assert [message.partition(":")[0] for message in found] == ["n2 is flapping", "n3 is flapping and does not answer"]
+
+
 def test_a_healthy_cluster_has_no_findings() -> None:
     keyspaces = {"default": AP, "bank": {"mode": "cp", "n": 3}, "strict": AP | {"w": 3, "availability": "quorum"}}
     assert findings_for(keyspaces, [view(name) for name in NAMES], *map(account, NAMES)) == []
