@@ -245,16 +245,18 @@ def test_status_asks_each_node_and_ring_shows_all_partitions(cluster: LocalClust
     assert re.search(r"default +AP +2 of 3 +2 of 3 +the last write +degraded", kvbus(cluster, "status").stdout)
 
 
-def test_check_reports_ok_or_its_findings(cluster: LocalCluster) -> None:
-    assert as_json(cluster, "check") == {"cluster": cluster.folder.name, "ok": True, "findings": []}
-    assert kvbus(cluster, "check").stdout.startswith("ok: all 3 nodes ")
-    cluster.kill("n3")
-    done = kvbus(cluster, "check")
-    assert (done.returncode, done.stderr) == (1, "")
-    assert re.match(
-        r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot reach it)\n", done.stdout
-    )
-    assert as_json(cluster, "check", code=1)["findings"][0]["name"] == "n3"
+def test_check_reports_ok_or_its_findings(tmp_path: Path) -> None:
+    # The faults of other tests can leave a member of the shared cluster flapping, which is a finding.
+    with local_cluster(tmp_path / "cluster") as cluster:
+        assert as_json(cluster, "check") == {"cluster": cluster.folder.name, "ok": True, "findings": []}
+        assert kvbus(cluster, "check").stdout.startswith("ok: all 3 nodes ")
+        cluster.kill("n3")
+        done = kvbus(cluster, "check")
+        assert (done.returncode, done.stderr) == (1, "")
+        assert re.match(
+            r"n3 (does not answer|is (suspect|down): it does not answer, and .* cannot reach it)\n", done.stdout
+        )
+        assert as_json(cluster, "check", code=1)["findings"][0]["name"] == "n3"
 
 
 def test_node_loss_fails_strict_quorums_and_degrades_best_effort_ones(cluster: LocalCluster) -> None:

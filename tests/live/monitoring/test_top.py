@@ -8,11 +8,21 @@ import signal
 import subprocess
 import sys
 import termios
+import time
+from collections.abc import Iterator
+from select import select
 
 import pytest
 
 from tests.live.command_server import environment
-from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Run a new cluster. The faults of other tests leave members of the shared one flapping, which is not up."""
+    with local_cluster(tmp_path_factory.mktemp("top") / "cluster") as running:
+        yield running
 
 
 def test_hung_node_does_not_block_the_display_of_other_nodes(cluster: LocalCluster) -> None:
@@ -35,16 +45,25 @@ def test_q_and_ctrl_c_exit_and_restore_the_terminal(cluster: LocalCluster, end: 
     ours, its = os.openpty()
     settings = {**environment(), "TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
     with subprocess.Popen(command, env=settings, stdin=its, stdout=its, stderr=its) as top:
-        output = b""
-        while b"3 of 3 nodes up" not in output:
-            output += os.read(ours, 4096)
-        assert not _takes_lines(its)
-        os.write(ours, end)
-        assert top.wait(10) == 0
+        try:
+            _read_until(ours, b"3 of 3 nodes up")
+            assert not _takes_lines(its)
+            os.write(ours, end)
+            assert top.wait(10) == 0
+        finally:
+            top.kill()
     assert _takes_lines(its)
     assert b"Traceback" not in os.read(ours, 1 << 16)
     os.close(ours)
     os.close(its)
+
+
+def _read_until(terminal: int, text: bytes) -> None:
+    output, deadline = b"", time.monotonic() + 60
+    while text not in output:
+        assert time.monotonic() < deadline, output[-2000:].decode(errors="replace")
+        if select([terminal], [], [], 1)[0]:
+            output += os.read(terminal, 4096)
 
 
 def _takes_lines(terminal: int) -> bool:
