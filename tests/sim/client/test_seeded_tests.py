@@ -79,7 +79,12 @@ def test_a_time_that_the_test_sets_wins(kvbus_cluster_factory, freeze):
     assert clock_readings() == pytest.approx([cluster.now()] * 7, abs=1e-5)
 
 
-@pytest.fixture(params=[freezegun.freeze_time, lambda when: time_machine.travel(when, tick=False)])
+def freeze_time(when):
+    """Exempt pytest's clock, which freezegun would otherwise move while pytest times the setup and the teardown."""
+    return freezegun.freeze_time(when, ignore=["_pytest.timing"])
+
+
+@pytest.fixture(params=[freeze_time, lambda when: time_machine.travel(when, tick=False)])
 def frozen_at(request):
     with request.param(when := datetime(2001, 2, 3, tzinfo=UTC)):
         yield when
