@@ -30,7 +30,7 @@ Group = list[Job]
 _DEADLINE_SPREAD_SECONDS = 0.25
 """Jobs share a request only if their deadlines are this close, because the earliest deadline applies to all of them."""
 _QUICK_SHARE = 0.25
-_TOO_LATE = RedisError("earlier commands on the key took too long, and nothing was written", "TRYAGAIN")
+_TOO_LATE = RedisError("this command or earlier ones on the key took too long, and nothing was written", "TRYAGAIN")
 _LONG_QUEUE = 32
 """In a queue of this length, jobs of different kinds form one group. Otherwise each kind keeps its cheaper request."""
 _MAX_GROUP_JOBS = 1024

@@ -373,7 +373,7 @@ def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(
         gateway.loop.now += seconds
         gateway.client.after["txn"] = lambda: take(seconds)
 
-    for seconds, last in ((1, OK), (8, Fails("^TRYAGAIN earlier commands"))):
+    for seconds, last in ((1, OK), (8, Fails("^TRYAGAIN this command or earlier ones"))):
         gateway.client.after["txn"] = partial(take, seconds)
         assert redis.pipeline(*(f"MSET index 1 k{number} 1" for number in range(20)))[-1] == last
 

@@ -101,7 +101,7 @@ def test_a_transaction_that_runs_out_of_time_writes_nothing_and_fails_alone(gate
     transaction = ["MULTI", *["SADD b 6"] * 400, "EXEC"]
     assert redis.pipeline(*transaction)[-1] == Fails("^TRYAGAIN the transaction did not finish")
     found = redis.pipeline("SADD b 5", *transaction)
-    assert (found[0], found[-1]) == (1, Fails("^TRYAGAIN .* nothing was written"))
+    assert (found[0], found[-1]) == (1, Fails("^TRYAGAIN this command or .* nothing was written"))
     assert redis("SMEMBERS b") == [b"3", b"4", b"5"]
 
 
