@@ -203,7 +203,7 @@ def lost_links(views: Mapping[str, Sequence[NodeView]]) -> dict[str, list[str]]:
 
 
 def hint_holders(reports: Mapping[str, NodeReport], member: str) -> dict[str, int]:
-    """Return the nodes that have keys to send to ``member``, with the number of those keys."""
+    """Return the number of pending hints for ``member`` on each node that has any."""
     return {name: count for name, report in reports.items() if (count := report.pending_hints(member))}
 
 

@@ -22,7 +22,7 @@ _SLOW = ("slow_link", "slow_disk")
 _PARTIAL = ("partly_connected", "flapping_peer_link")
 _SLOW_ROUND_TRIP_SECONDS = 0.5
 _REMOTE_GROUP_SECONDS = 0.4
-"""The time of four round trips between data centres. A read of a Raft group through a relay needs up to three."""
+"""The time that a scan may take for one Raft group, which is five round trips between data centres."""
 _SERVES_REBUILDS = (*_SLOW, "fill_disk", "flapping_client_link")
 
 
