@@ -2,8 +2,11 @@
 
 A burst may wait for most of its deadline, and so may the requests of a fixed pool of workers. A flow is *overloaded*
 only if its queue keeps growing, which means that work arrives faster than it completes. For one deadline, the node then
-keeps the queue short and refuses the excess. After that, the queue must grow again before the node refuses more, and
-the retries of refused requests do not count as growth. An overload therefore ends when its cause ends.
+keeps the queue short and refuses the excess. After that, the queue must grow again before the node refuses more.
+
+The refused workers of a pool also make the queue grow when they return. A throttled client lets them return at twice
+the rate of completions, for up to half a deadline. The growth must be longer or steeper than that, so that an overload
+ends when its cause ends.
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ _OVERLOAD_GROWTHS = 6
 _EXCESS_FACTOR = 2
 """An overload begins if a queue takes this many intervals to drain, and then limits it to an interval divided by this.
 
-A queue that exceeds its limit by this factor also loses its oldest requests.
+A queue that exceeds its limit by this factor also loses its oldest requests. Growth is *steep* if it exceeds the
+started work by this factor, and then counts twice during an overload of the keyspace and shortly after it.
 """
 _SMALL_SHARE = 1 / 8
 """A request below this share of its flow's mean cost is not refused early, such as a lock renewal among batches."""
@@ -70,12 +74,6 @@ class Overloaded:
     until: float
 
 
-class Recovering:
-    """The state for one check after an overload, in which the queue takes in the retries of the refused requests."""
-
-    max_cost = inf
-
-
 class Flow:
     """The queued requests of one connection to one keyspace, in the order of their arrival.
 
@@ -98,7 +96,7 @@ class Flow:
         self.has_overflowed = False
         # Whether the queue has been empty since the last check.
         self._was_empty = True
-        self.state: Accepting | Overloaded | Recovering = Accepting()
+        self.state: Accepting | Overloaded = Accepting()
         # The keys that each of the first requests writes, and the number of those requests that write each key.
         self._indexed: deque[Sequence[bytes]] = deque()
         self._written_keys: dict[bytes, int] = {}
@@ -112,9 +110,7 @@ class Flow:
                 assert self._cost == len(self._indexed) == len(self._written_keys) == 0
                 self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
                 self.limit, self.has_overflowed, self.started_cost = Limit.CPU, False, 0
-                # Refused clients pause or move between nodes, so a new queue needs less proof during an overload.
-                is_suspect = request.received_at < self.window.overloaded_until
-                self.state = Accepting(growths=_OVERLOAD_GROWTHS - 2 if is_suspect else 0)
+                self.state = Accepting()
         self.requests.append(request)
         self._cost += request.cost
 
@@ -141,17 +137,18 @@ class Flow:
             case Overloaded() if now < state.until:
                 state.max_cost = max(state.max_cost, short_cost)
             case Overloaded():
-                self.state = Recovering()
-            case Recovering():
-                self.state = Accepting(self._cost, _OVERLOAD_GROWTHS)
+                self.state = Accepting(self._cost)
             case Accepting() if self._cost > state.peak_cost * _GROWTH_FACTOR or self.has_overflowed:
+                is_steep = self._cost - state.peak_cost > _EXCESS_FACTOR * self.started_cost
+                weight = 2 if is_steep and now < self.window.overloaded_until else 1
                 state.peak_cost = max(state.peak_cost, self._cost)
-                state.growths = min(state.growths + 1, _OVERLOAD_GROWTHS)
+                state.growths = min(state.growths + weight, _OVERLOAD_GROWTHS)
                 # The work that a flow has started shows its share of the capacity only if its queue was never empty.
                 is_long = not self._was_empty and self._cost > _EXCESS_FACTOR * self.started_cost
                 if state.growths == _OVERLOAD_GROWTHS and is_long:
                     self.state = Overloaded(short_cost, until=now + deadline_seconds)
-                    self.window.overloaded_until = self.state.until
+                    renewal_seconds = deadline_seconds * _CHECK_SHARE * _OVERLOAD_GROWTHS
+                    self.window.overloaded_until = self.state.until + renewal_seconds
             case Accepting():
                 state.growths = max(state.growths - 1, 0)
         self.check_at, self.started_cost = now + deadline_seconds * _CHECK_SHARE, 0

@@ -93,6 +93,8 @@ class RequestQueue:
         self.count = self._bytes = self.in_flight = 0
         # The cost that may still start in this tick, and whether new requests may start without being queued.
         self._room, self._is_open = 0.0, False
+        # The cost that may still go ahead of the other flows in this tick. The limit keeps those flows from starving.
+        self._priority_room = self._light_cost
         self.wake_at = self._sweep_at = -inf
 
     def begin_tick(self, now: float) -> None:
@@ -157,7 +159,7 @@ class RequestQueue:
                 and self._bytes + size <= 2 * MAX_BYTES
             ):
                 if not flow.requests:
-                    self._turns.append(flow)
+                    self._add_turn(flow, cost)
                 flow.push(QueuedRequest(origin, body, is_write, is_scan, cost, deadline_ms / 1000, now, encoded_id))
                 self._usage[client] = count + 1, used_bytes + size
                 self.count += 1
@@ -166,6 +168,14 @@ class RequestQueue:
             flow.has_overflowed = True
         self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_overloaded else _QUEUE_FULL)
         return False
+
+    def _add_turn(self, flow: Flow, cost: int) -> None:
+        """Let a light flow go first. It would otherwise wait for one tick per flow whose batches fill a tick."""
+        if cost <= self._priority_room and flow.in_flight <= self._light_cost:
+            self._priority_room -= cost
+            self._turns.appendleft(flow)
+        else:
+            self._turns.append(flow)
 
     def _refuse_in(
         self, flow: Flow, origin: ClientOrigin, body: bytes, encoded_id: bytes | None, refusal: Refusal
@@ -192,7 +202,7 @@ class RequestQueue:
         Return whether another call may find more work at once.
         """
         self.parser.now, self.wake_at = now, now + POLL_SECONDS
-        self._room = max(self._room, self._light_cost)
+        self._room, self._priority_room = max(self._room, self._light_cost), self._light_cost
         turns, quantum = self._turns, self._room / len(self._turns)
         blocked: list[Flow] = []
         while turns and self._room > 0:

@@ -39,7 +39,7 @@ class Window:
     Attributes:
         in_flight: The cost of the requests that have started in this window. The caller adds to it.
         busy_seconds: The time by which the node has polled its queue late in this round. The caller adds to it.
-        overloaded_until: The end of the latest overload of a flow that uses this window. The flows set it.
+        overloaded_until: The time by which the latest overload of a flow has been renewed or is over. The flows set it.
     """
 
     def __init__(self, min_size: int) -> None:

@@ -127,7 +127,23 @@ def test_clients_share_a_tick_and_each_keeps_its_order():
     for body in flood:
         server.push(b"flood", body)
     server.push(b"late", b"late")
-    assert server.next_tick() == [*flood[:128], b"late", *flood[128:255]]
+    assert server.next_tick() == [b"late", *flood[:255]]
+
+
+def test_light_client_does_not_wait_for_the_turns_of_clients_with_large_batches():
+    server = Server()
+    for number in range(3):
+        server.send(TICK_COST, b"%d" % number)
+    light = server.send(1, b"light")
+    assert decode_map(server.next_tick()[0])["id"] == light
+
+
+def test_many_light_clients_do_not_starve_a_batch():
+    server = Server()
+    batch = server.send()
+    for number in range(500):
+        server.send(1, b"%d" % number)
+    assert batch in [decode_map(body)["id"] for body in server.next_tick()]
 
 
 def test_full_queue_rejects_only_the_clients_that_filled_it(monkeypatch):
@@ -147,7 +163,7 @@ def test_queue_at_its_byte_limit_leaves_other_clients_an_allowance(monkeypatch):
         assert server.push(b"polite", bytes(60))
         assert not server.push(b"polite", bytes(60))
         assert not server.push(b"another", bytes(101))
-        assert [len(body) for body in server.next_tick()] == [1000, 60]
+        assert sorted(len(body) for body in server.next_tick()) == [60, 1000]
 
 
 def test_new_clients_cannot_exceed_twice_the_queue_limit(monkeypatch):
