@@ -15,8 +15,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache, partial
-from io import BytesIO
-from itertools import chain, count, pairwise
+from io import SEEK_CUR, BytesIO
+from itertools import chain, pairwise
 from struct import Struct
 from threading import local
 from typing import Any, NamedTuple
@@ -30,7 +30,6 @@ __all__ = [
     "BYTES",
     "LARGE_BYTES",
     "MAX_DEPTH",
-    "MAX_ITEMS",
     "NUMBER",
     "CborError",
     "DeferredArray",
@@ -44,14 +43,19 @@ __all__ = [
 MAX_DEPTH = 16
 LARGE_BYTES = 1 << 18
 """A body of at most this many bytes is cheap to decode, whatever it contains."""
-MAX_ITEMS = 1 << 17
-"""The limit on the items of a larger request, without members and fields. A watch may name 65,536 partitions."""
+MAX_READS = 1 << 18
+"""The limit on the heads, lengths and strings of a larger request. A watch of 65,536 partitions needs half of it."""
+_READS_PER_ARRAY = 32
+"""Checking a short array of members or fields takes about as long as this many reads."""
+_DEFERRED_NAMES = (b"members", b"add", b"remove", b"fields")
+_TUPLE_ITEMS = 3
+"""An array of this length may be a put or a pair that follows a value such as ``b"add"``, so it is never deferred."""
+_DEFERRED_TAG, _PLACEHOLDER = 0xFFFF, b"\xd9\xff\xff\x00"
+"""IANA reserves this tag as invalid."""
 _SLICE_BYTES = 1 << 14
-_RUN_LENGTHS = (64, 16, 4, 1)
+_RUN_LENGTHS = (64, 8, 1)
 _LONG_BYTES = 256
-_DEFERRED_TAG = 0xFFFF
-"""The placeholder of a deferred array. IANA reserves this tag as invalid."""
-_TEXT, _MAP, _TAG, _BREAK = 0x60, 0xA0, 0xC0, b"\xff"
+_SET_HEAD, _BREAK = b"\xd9\x01\x02", b"\xff"
 
 # cbor2 decodes these tags itself and never passes them to tag_hook, so each needs a decoder that rejects it.
 _BUILT_IN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
@@ -96,31 +100,36 @@ _ACCEPTED_TAGS: dict[int, Callable[[object, bool], object]] = {
 }
 
 
+def _new_decoder(tags: Mapping[int, Callable[[object, bool], object]], read_size: int = 4096) -> CBORDecoder:
+    return CBORDecoder(
+        BytesIO(),
+        tag_hook=_refuse_tag,
+        semantic_decoders={**dict.fromkeys(_BUILT_IN_TAGS, _refuse_value), **_ACCEPTED_TAGS, **tags},
+        read_size=read_size,
+        max_depth=MAX_DEPTH,
+        allow_duplicate_keys=False,
+        strict_hashable_types=True,
+    )
+
+
 class _Decoders(local):
     """One reusable decoder per thread. Creating a decoder costs more than decoding a small body."""
 
-    def __init__(self, tags: Mapping[int, Callable[[Any, bool], object]]) -> None:
-        self.decoder = CBORDecoder(
-            BytesIO(),
-            tag_hook=_refuse_tag,
-            semantic_decoders={**dict.fromkeys(_BUILT_IN_TAGS, _refuse_value), **tags},
-            max_depth=MAX_DEPTH,
-            allow_duplicate_keys=False,
-            strict_hashable_types=True,
-        )
+    def __init__(self) -> None:
+        self.decoder = _new_decoder({})
 
 
-_decoders = _Decoders(_ACCEPTED_TAGS)
+_decoders = _Decoders()
 
 
-def decode_map(body: bytes, decoders: _Decoders = _decoders) -> dict[str, object]:
+def decode_map(body: bytes, large: _LargeBody | None = None) -> dict[str, object]:
     """Decode one CBOR map with text keys. Byte-string keys are converted to text.
 
     Raises:
         CborError: The body is not a single strict CBOR map.
     """
-    stream = BytesIO(body)
-    decoder = decoders.decoder
+    stream = large or BytesIO(body)
+    decoder = large.new_decoder() if large else _decoders.decoder
     decoder.fp = stream
     try:
         decoded: dict[Any, object] = decoder.decode()
@@ -153,11 +162,6 @@ class DeferredArray(NamedTuple):
     cuts: list[int]
     length: int
 
-    @property
-    def content_bytes(self) -> int:
-        """The size of the encoded items."""
-        return self.cuts[-1] - self.cuts[0]
-
     def slices(self) -> Iterator[Any]:
         """Decode the items, one list at a time."""
         for start, end in pairwise(self.cuts):
@@ -169,92 +173,70 @@ def decode_large_map(body: bytes) -> dict[str, object]:
 
     Raises:
         CborError: The body is not a single strict CBOR map.
-        TooLarge: The body has more than ``MAX_ITEMS`` other items.
+        TooLarge: The body has too many other items.
     """
-    if isinstance(outline := _outline_of(body), Exception):
-        raise outline
-    if not outline.arrays:
-        return decode_map(body)
-    decoders = _Decoders({**_ACCEPTED_TAGS, _DEFERRED_TAG: outline.array_at})
-    return decode_map(b"".join([*outline.parts, body[outline.copied :]]), decoders)
+    if isinstance(fields := _fields_or_error(body), Exception):
+        raise fields
+    return dict(fields)
 
 
 @lru_cache(maxsize=1)
-def _outline_of(body: bytes) -> _Outline | CborError | TooLarge:
-    """Return a body's outline or its error. The request queue and the parser both ask for it."""
-    outline = _Outline(body)
+def _fields_or_error(body: bytes) -> dict[str, object] | Exception:
+    """Decode a body only once, although the request queue and the parser both ask for it."""
+    stream = _LargeBody(body)
     try:
-        end = outline.skip(0, 0, is_request=True)
-    except IndexError:
-        end = None
-    except (CborError, TooLarge) as error:
-        return error
-    return outline if end == len(body) else CborError("the body does not end where its map ends")
+        return decode_map(body, stream)
+    except CborError as error:
+        message = "the request has too many CBOR items, or members or fields that are not byte strings"
+        return TooLarge(message) if stream.reads_left < 0 else error
 
 
-class _Outline:
-    """Walks through a body and copies it to ``parts``, with a placeholder for each of its deferred ``arrays``."""
+class _LargeBody(BytesIO):
+    """A stream that ends after ``MAX_READS`` reads, and replaces arrays of members and fields with placeholders."""
 
     def __init__(self, body: bytes) -> None:
-        self._body, self._items_left = body, MAX_ITEMS
-        self.arrays: list[DeferredArray] = []
-        self.parts: list[bytes] = []
-        self.copied = 0
+        super().__init__(body)
+        self._body, self.reads_left = body, MAX_READS
+        # Only an update may have fields that are null, and it has no other array.
+        self._allows_null = True
+        self._deferred: list[DeferredArray] = []
 
-    def array_at(self, index: int, immutable: bool) -> DeferredArray:
-        """Decode a placeholder."""
-        return self.arrays[index]
+    def new_decoder(self) -> CBORDecoder:
+        """Return a decoder without a buffer, so that each read returns one head, one length or one string."""
+        # A placeholder that the sender has forged finds the list empty.
+        return _new_decoder({_DEFERRED_TAG: lambda _value, _immutable: self._deferred.pop()}, read_size=1)
 
-    def skip(self, position: int, depth: int, *, is_request: bool = False) -> int:
-        """Return the end of the item at ``position``."""
-        body = self._body
-        self._items_left -= 1
-        if self._items_left < 0:
-            raise TooLarge("the request has too many CBOR items, or members or fields that are not byte strings")
-        major, size, position = _read_head(body, position)
-        if major in (BYTES, _TEXT) and size is not None:
-            return position + size
-        if not BYTES <= major <= _TAG:
-            return position
-        if depth > MAX_DEPTH or (major, size) == (_TAG, _DEFERRED_TAG):
-            raise CborError("the nesting is too deep" if depth > MAX_DEPTH else f"tag {size} is not allowed")
-        if major == _TAG:
-            return self.skip(position, depth + 1, is_request=is_request)
-        for _ in count() if size is None else range(size):
-            if size is None and body.startswith(_BREAK, position):
-                return position + 1
-            start, position = position, self.skip(position, depth + 1)
-            if major == _MAP:
-                name = body[_read_head(body, start)[2] : position]
-                position = self._defer(name, position, is_request) or self.skip(position, depth + 1)
-        return position
+    def read(self, size: int | None = -1) -> bytes:
+        self.reads_left -= 1
+        data = super().read(size) if self.reads_left >= 0 else b""
+        if data in _DEFERRED_NAMES:
+            self._defer(are_pairs=data == b"fields")
+        return data
 
-    def _defer(self, name: bytes, start: int, is_edit: bool) -> int | None:
-        """Defer the value of the field ``name`` and return its end, if it is an array of members or of fields."""
-        if name not in (b"members", b"add", b"remove", b"fields"):
-            return None
-        body = self._body
-        major, size, position = _read_head(body, start + 3 * body.startswith(head(_TAG, 258), start))
+    def _defer(self, *, are_pairs: bool) -> None:
+        """Skip to a placeholder for the next item, if that item is an array of members or of pairs."""
+        body, start = self._body, self.tell()
+        major, size, position = _read_head(body, start + 3 * body.startswith(_SET_HEAD, start))
         if major != ARRAY:
-            return None
+            return
+        self.reads_left -= _READS_PER_ARRAY
         cuts, length = [position], 0
-        runs = _runs(body, position, len(body) if size is None else size, name == b"fields", allows_null=is_edit)
+        runs = _runs(body, position, len(body) if size is None else size, are_pairs, allows_null=self._allows_null)
         for run_length, position in runs:
             length += run_length
             if position - cuts[-1] > _SLICE_BYTES:
                 cuts.append(position)
-        if not (body.startswith(_BREAK, position) if size is None else length == size):
-            return None
-        self.parts += body[self.copied : start], head(_TAG, _DEFERRED_TAG), dumps(len(self.arrays))
-        self.arrays.append(DeferredArray(body, [*cuts, position], length))
-        self.copied = position + (size is None)
-        return self.copied
+        if length > _TUPLE_ITEMS and (body.startswith(_BREAK, position) if size is None else length == size):
+            self._deferred.append(DeferredArray(body, [*cuts, position], length))
+            self._allows_null = False
+            self.seek(position + (size is None) - len(_PLACEHOLDER))
+            self.seek(-self.write(_PLACEHOLDER), SEEK_CUR)
 
 
 def _runs(body: bytes, position: int, left: int, are_pairs: bool, *, allows_null: bool) -> Iterator[tuple[int, int]]:
     """Yield the length and the end of each run of members or pairs, up to ``left`` items or an item of another form.
 
-    The patterns are five times faster than the decoder. They match only items whose strings are below 256 bytes.
+    The patterns are faster than the decoder and create no objects. They match only strings below 256 bytes.
     """
     patterns = _run_patterns(are_pairs, allows_null)
     while True:
@@ -262,8 +244,8 @@ def _runs(body: bytes, position: int, left: int, are_pairs: bool, *, allows_null
             while left >= length and (run := match(body, position)):
                 left, position = left - length, run.end()
                 yield length, position
-        end = _pair_end(body, position, allows_null) if left and are_pairs else left and _string_end(body, position)
-        if end - position < _LONG_BYTES:
+        end = _pair_end(body, position, allows_null) if are_pairs else _string_end(body, position)
+        if not left or end - position < _LONG_BYTES:
             return
         left, position = left - 1, end
         yield 1, position
@@ -273,23 +255,25 @@ def _runs(body: bytes, position: int, left: int, are_pairs: bool, *, allows_null
 def _run_patterns(
     are_pairs: bool, allows_null: bool
 ) -> list[tuple[int, Callable[[bytes, int], re.Match[bytes] | None]]]:
-    tiny = b"|".join(rb"\x%02x%b" % (BYTES + size, b"." * size) for size in range(24))
+    tiny = [rb"\x%02x%b" % (BYTES + size, b"." * size) for size in range(24)]
     short = b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(_LONG_BYTES))
     # A length may take more bytes than it needs. JavaScript's encoders tag each byte string, and Java's encoders give
     # pairs an indefinite length.
-    heads = rb"\x58|\x59\0|\x5a\0{3}|\x5b\0{7}"
-    item = rb"%b|\xd8\x40(?:%b)|(?:%b|\xd8\x40(?:%b))(?:%b)" % (tiny, tiny, heads, heads, short)
+    untagged = b"|".join([*tiny, rb"\x58(?:%b)|(?:\x59\0|\x5a\0{3}|\x5b\0{7})(?:%b)" % (short, short)])
+    item = rb"%b|\xd8\x40(?:%b)" % (untagged, untagged)
+    smallest = [*tiny[:4], *(rb"\xd8\x40" + each for each in tiny[:3])]
     if are_pairs:
         pair = rb"(?:%b)(?:%b%b)" % (item, item, rb"|\xf6" * allows_null)
-        item = rb"\x82%b|\x9f%b\xff" % (pair, pair)
-    empty = rb"\x82\x40\x40" if are_pairs else rb"\x40"
-    return [(n, re.compile(rb"%b|(?:%b){%d}+" % (empty * n, item, n), re.DOTALL).match) for n in _RUN_LENGTHS]
+        item, smallest = rb"\x82%b|\x9f%b\xff" % (pair, pair), [rb"\x82%b\x40" % name for name in smallest]
+    # The widest arrays consist of the smallest items. A run of equal sizes needs no branch, so it is much faster.
+    runs = {n: [*(each * n for each in smallest), rb"(?:%b){%d}+" % (item, n)] for n in _RUN_LENGTHS}
+    return [(length, re.compile(b"|".join(forms), re.DOTALL).match) for length, forms in runs.items()]
 
 
 def _string_end(body: bytes, position: int) -> int:
     """Return the end of the byte string at ``position``, or 0 if there is none."""
     major, size, position = _read_head(body, position + 2 * body.startswith(b"\xd8\x40", position))
-    return position + size if major == BYTES and size is not None else 0
+    return position + size if major == BYTES and size is not None and position + size <= len(body) else 0
 
 
 def _pair_end(body: bytes, position: int, allows_null: bool) -> int:
@@ -301,8 +285,10 @@ def _pair_end(body: bytes, position: int, allows_null: bool) -> int:
     return end if size else end + 1 if body.startswith(_BREAK, end) else 0
 
 
-def _read_head(body: bytes, position: int) -> tuple[int, int | None, int]:
-    """Return an item's major type, its size (None if it is indefinite) and the end of its head."""
+def _read_head(body: bytes, position: int) -> tuple[int | None, int | None, int]:
+    """Return an item's major type (None if it has none), its size (None if it is indefinite) and its head's end."""
+    if position >= len(body) or 28 <= body[position] & 0x1F <= 30:
+        return None, None, position
     major, size, position = body[position] & 0xE0, body[position] & 0x1F, position + 1
     if size < 24:
         return major, size, position

@@ -18,7 +18,7 @@ from kvbus.core.typed.values import PLAIN, encode_value, encoded_collection_byte
 from kvbus.core.typed.writes import max_encoded_bytes
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
-from kvbus.wire.typed_fields import deferred_bytes, from_collection, read_edit, without_deferred
+from kvbus.wire.typed_fields import from_collection, read_edit, without_deferred
 
 _MAX_QUORUM, _MAX_NODE_INDEX = 255, 65_535
 _INVALID_QUORUM = f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes"
@@ -173,13 +173,12 @@ def typed_values(raw: object, count: int, limits: Limits, max_bytes: int, *, fro
         raise BadRequest(f"values must be an array of {count} values, one for each key")
     if from_peer:
         return items
-    if dict not in map(type, cast("list[object]", items)) or not any(map(deferred_bytes, items)):
+    if dict not in map(type, cast("list[object]", items)) or not any(without_deferred(item)[1] for item in items):
         return [typed_value(item, limits, max_bytes) for item in items]
     # Decoding all members and fields can take seconds, so look for a malformed value and an oversized one first.
-    for item in items:
-        typed_value(without_deferred(item), limits, max_bytes)
-    largest_first = sorted(range(count), key=lambda index: deferred_bytes(items[index]), reverse=True)
-    encoded = {index: typed_value(items[index], limits, max_bytes) for index in largest_first}
+    sizes = [len(typed_value(rest, limits, max_bytes)) + size for rest, size in map(without_deferred, items)]
+    doubtful_first = sorted(range(count), key=lambda index: sizes[index] <= max_bytes)
+    encoded = {index: typed_value(items[index], limits, max_bytes) for index in doubtful_first}
     return [encoded[index] for index in range(count)]
 
 

@@ -41,21 +41,17 @@ def from_collection(raw: Mapping[object, object]) -> TypedValue:
     return typed
 
 
-def deferred_bytes(raw: object) -> int:
-    """Estimate the stored size of a value's deferred arrays, in which each string has a length of four bytes."""
-    strings_per_item = {"members": 1, "fields": 2}
-    return sum(part.content_bytes + 3 * part.length * strings_per_item.get(name, 0) for name, part in _deferred(raw))
-
-
-def without_deferred(raw: object) -> object:
-    """Return a value in which at most one item stands for each deferred array."""
-    samples = {name: [[b"", b""] if name == "fields" else b""][: part.length] for name, part in _deferred(raw)}
-    return cast("dict[str, object]", raw) | samples if samples else raw
-
-
-def _deferred(raw: object) -> list[tuple[str, DeferredArray]]:
-    parts = cast("dict[str, object]", raw) if type(raw) is dict else {}
-    return [(name, part) for name, part in parts.items() if type(part) is DeferredArray]
+def without_deferred(raw: object) -> tuple[object, int]:
+    """Return a value with one item in place of each deferred array, and an upper bound on those arrays' stored size."""
+    if type(raw) is not dict:
+        return raw, 0
+    parts, size = dict(cast("dict[str, object]", raw)), 0
+    for name, part in parts.items():
+        if type(part) is DeferredArray:
+            parts[name], strings_per_item = ([[b"", b""]], 2) if name == "fields" else ([b""], 1)
+            # A stored string has a length of four bytes, and an encoded one has a head of at least one.
+            size += part.cuts[-1] - part.cuts[0] + 3 * strings_per_item * part.length
+    return parts, size
 
 
 def read_edit(request: Mapping[str, object]) -> Edit:

@@ -34,6 +34,7 @@ BODIES = {
     "pairs": lambda: b"\x9f" + b"\x82\x40\x40" * (ROOM // 3) + b"\xff",
     "tags": lambda: b"\x9f" + b"\xd8\x40\x40" * (ROOM // 3) + b"\xff",
     "map keys": lambda: b"\xbf" + b"".join(b"\x43%b\0" % n.to_bytes(3) for n in range(ROOM // 5)) + b"\xff",
+    "sets": lambda: b"\x9f" + (b"\xa1\x63add\x87" + b"\x40" * 7) * (ROOM // 13) + b"\xff",
     "string chunks": lambda: b"\x5f" + b"\x40" * ROOM + b"\xff",
 }
 
@@ -94,7 +95,12 @@ def test_node_refuses_a_request(nodes, kind):
 
 
 @pytest.mark.parametrize(
-    ("name", "item"), [("members", b"\x40"), ("members", b"\x42ab"), ("fields", b"\x82\x42ab\x40"), ("deep", b"\x81")]
+    ("name", "item"),
+    [
+        *(("members", item) for item in (b"\x40", b"\x41a", b"\x42ab", b"\xd8\x40\x40")),
+        *(("fields", item) for item in (b"\x82\x40\x40", b"\x82\x42ab\x40")),
+        ("deep", b"\x81"),
+    ],
 )
 def test_node_refuses_a_typed_batch_with_a_malformed_end(nodes, name, item):
     length = ROOM // len(item) // 100 - 20

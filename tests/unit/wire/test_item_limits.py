@@ -1,4 +1,4 @@
-"""Requests and topology documents with too many items are refused before they are decoded."""
+"""Requests and topology documents with too many items are refused before most of them are decoded."""
 
 import json
 import tracemalloc
@@ -13,7 +13,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.typed.values import TypedValue, encode_value, encoded_collection_bytes
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_ITEMS, DeferredArray, dumps, head
+from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_READS, DeferredArray, dumps, head
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import is_plausible_offer
 from kvbus.wire.request_preview import keys_in, preview
@@ -94,26 +94,54 @@ def test_size_of_a_collection_is_that_of_its_encoding(value, members, fields):
 
 
 @settings(max_examples=3, deadline=None)
-@given(VALUES.map(dumps).filter(lambda item: len(item) < 30), st.sampled_from([b"\x9f", b"\xbf", b"\x5f"]))
-def test_any_item_repeated_too_often_is_refused_with_the_id(item, container):
-    assert refusals(START + container + item * LARGE_BYTES + b"\xff", is_typed=False) == [(7, "too_large")]
+@given(VALUES.map(dumps).filter(lambda item: len(item) < 30))
+def test_any_item_repeated_too_often_is_refused_with_the_id(item):
+    assert refusals(START + b"\x9f" + item * MAX_READS + b"\xff", is_typed=False) == [(7, "too_large")]
 
 
-def test_wide_request_is_never_decoded():
+def test_chunks_of_a_string_count_as_items():
+    assert refusals(START + b"\x5f" + b"\x40" * MAX_READS + b"\xff", is_typed=False) == [(7, "too_large")]
+
+
+def test_wide_request_is_decoded_only_up_to_the_limit():
     body = START + head(ARRAY, 6_000_000) + b"\x80" * 6_000_000
     tracemalloc.start()
     try:
         assert preview(body, ["default"])[:3] == ("", False, 1)
         assert (keys_in(body), refusals(body)) == ([], [(7, "too_large")])
-        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+        # An empty list and the reference to it take about 64 bytes.
+        assert tracemalloc.get_traced_memory()[1] < 70 * MAX_READS
     finally:
         tracemalloc.stop()
+
+
+def test_forged_placeholder_is_refused():
+    valid = dumps({"members": [bytes(100)] * 3000})
+    assert refusals(batch([valid, dumps({"members": CBORTag(0xFFFF, 0)})])) == [(None, "bad_request")]
+
+
+@pytest.mark.parametrize("name", [b"add", b"members", b"fields"])
+def test_key_or_value_may_equal_the_name_of_a_deferred_field(name):
+    puts = [[b"%d" % number, name if number % 2 else bytes(600)] for number in range(1024)]
+    assert refusals(dumps({"id": 7, "op": "txn", "put": puts})) == []
+    value = {"value": bytes(300), "members": [name] * 3, "fields": [[name, name]] * 3}
+    assert refusals(dumps({"id": 7, "op": "mput", "keys": [name] * 1024, "values": [value] * 1024})) == []
+
+
+def test_watch_may_name_every_partition():
+    fields = {"id": 7, "op": "watch", "cursor": bytes(LARGE_BYTES), "partitions": list(range(65_536))}
+    assert refusals(dumps(fields)) == []
+
+
+def test_update_may_remove_many_fields():
+    pairs = [[b"%d" % (number % 100), None] for number in range(100_000)]
+    assert refusals(dumps({"id": 7, "op": "update", "key": b"k", "add": [], "fields": pairs})) == []
 
 
 def test_members_and_fields_have_no_limit_of_their_own():
     many_members = b"\xa1" + dumps("members") + head(ARRAY, 2100) + head(BYTES, 0) * 2100
     assert parsed(batch([many_members] * 1024)) == ([encode_value(TypedValue(members=frozenset([b""])))] * 1024, [])
-    for value in ({"members": [CBORTag(64, b"a")] * 2 * MAX_ITEMS}, {"fields": [[b"a", b""]] * MAX_ITEMS}):
+    for value in ({"members": [CBORTag(64, b"a")] * MAX_READS}, {"fields": [[b"a", b""]] * MAX_READS}):
         assert refusals(START.replace(b"\xa3", b"\xa4") + dumps(value) + dumps({"key": b"k"})[1:]) == []
 
 
@@ -122,6 +150,7 @@ def test_members_and_fields_have_no_limit_of_their_own():
     [
         (5, b"", "bad_request"),
         ({"fields": [[b"a", None]]}, b"", "bad_request"),
+        ({"fields": [[b"a", None]] * 5}, b"", "bad_request"),
         ({"members": [b"a"], "value": 5}, b"", "bad_request"),
         ({"members": [number.to_bytes(2) for number in range(12_000)]}, b"", "too_large"),
         (b"", dumps({"ttl_ms": "soon"})[1:], "bad_request"),
