@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -24,6 +25,23 @@ MAX_CONNECTIONS = 4096
 PATIENCE_SECONDS = 30.0
 """A connection is closed if it makes no progress from one check to the next. This is the time between checks."""
 _DRAIN_SECONDS = 5.0
+_TINY_SIZES = range(1, 64)
+# Each chunk is matched together with the line break that ends the previous one.
+_TINY_CHUNKS = re.compile(rb"(?is:\r\n0*+(?:%b))+" % b"|".join(rb"%x\r\n%b" % (n, b"." * n) for n in _TINY_SIZES))
+_CHUNK_DATA = re.compile(rb"(?is)\r\n\w+\r\n(%b)" % b"|".join(rb"(?<=[\n0]%x\r\n).{%d}" % (n, n) for n in _TINY_SIZES))
+
+
+class _Parser(h11.Connection):
+    """h11's parser, which joins tiny chunks. h11 alone needs over ten seconds for 1 MiB in chunks of one byte."""
+
+    def next_event(self) -> Any:
+        event: Any = super().next_event()
+        if type(event) is h11.Data and event.chunk_end:
+            unread: bytearray = vars(self._receive_buffer)["_data"]
+            run = _TINY_CHUNKS.match(unread)
+            if run and (chunks := self._receive_buffer.maybe_extract_at_most(run.end())):
+                return h11.Data(b"".join([event.data, *_CHUNK_DATA.findall(chunks)]))
+        return event
 
 
 class HttpConnection(H11Protocol):
@@ -31,6 +49,7 @@ class HttpConnection(H11Protocol):
 
     def __init__(self, config: Config, state: ServerState, metrics: Metrics) -> None:
         super().__init__(config, state, {})
+        self.conn = _Parser(h11.SERVER, MAX_HEAD_BYTES)
         self._metrics = metrics
         self._progress = 0
         self._waited_at: tuple[int, int] | None = (0, 0)
@@ -104,7 +123,6 @@ async def serving(app: App, listener: socket.socket, tls: SSLContext | None) -> 
         access_log=False,
         proxy_headers=False,
         timeout_keep_alive=int(2 * PATIENCE_SECONDS),
-        h11_max_incomplete_event_size=MAX_HEAD_BYTES,
     )
     config.load()
     state = ServerState()

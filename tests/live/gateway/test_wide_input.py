@@ -159,6 +159,15 @@ def test_gateway_refuses_too_many_http_headers(gateway):
         assert response.readline().split()[1] == b"431"
 
 
+@pytest.mark.parametrize(("size", "end", "status"), [((1 << 20) + 1, b"0", b"413"), (1 << 20, b"?", b"400")])
+def test_gateway_refuses_a_body_in_chunks_of_one_byte(gateway, size, end, status):
+    pid, _, http = gateway
+    start = b"PUT /v1/kv/default/k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n"
+    with cheap(pid), http.raw() as raw, raw.makefile("rb") as response:
+        raw.sendall(start + b"1\r\na\r\n" * size + end + b"\r\n\r\n")
+        assert response.readline().split()[1] == status
+
+
 def test_value_may_arrive_in_tiny_chunks(gateway):
     _, _, http = gateway
     assert http("PUT", "/v1/kv/default/k", iter([b"a"] * 40_000)).status == 204
