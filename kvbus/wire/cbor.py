@@ -43,9 +43,9 @@ __all__ = [
 MAX_DEPTH = 16
 LARGE_BYTES = 1 << 18
 """A body of at most this many bytes is cheap to decode, whatever it contains."""
-MAX_READS = 1 << 18
-"""The limit on the heads, lengths and strings of a larger request. A watch of 65,536 partitions needs half of it."""
-_READS_PER_ARRAY = 32
+MAX_READS = 150_000
+"""The limit on the heads, lengths and strings of a larger request. A watch of 65,536 partitions needs 131,000."""
+_READS_PER_ARRAY = 16
 """Checking a short array of members or fields takes about as long as this many reads."""
 _DEFERRED_NAMES = (b"members", b"add", b"remove", b"fields")
 _TUPLE_ITEMS = 3
@@ -259,8 +259,8 @@ def _run_patterns(
     short = b"|".join(rb"\x%02x.{%d}" % (size, size) for size in range(_LONG_BYTES))
     # A length may take more bytes than it needs. JavaScript's encoders tag each byte string, and Java's encoders give
     # pairs an indefinite length.
-    untagged = b"|".join([*tiny, rb"\x58(?:%b)|(?:\x59\0|\x5a\0{3}|\x5b\0{7})(?:%b)" % (short, short)])
-    item = rb"%b|\xd8\x40(?:%b)" % (untagged, untagged)
+    heads, any_tiny = rb"\x58|\x59\0|\x5a\0{3}|\x5b\0{7}", b"|".join(tiny)
+    item = rb"%b|\xd8\x40(?:%b)|(?:%b|\xd8\x40(?:%b))(?:%b)" % (any_tiny, any_tiny, heads, heads, short)
     smallest = [*tiny[:4], *(rb"\xd8\x40" + each for each in tiny[:3])]
     if are_pairs:
         pair = rb"(?:%b)(?:%b%b)" % (item, item, rb"|\xf6" * allows_null)

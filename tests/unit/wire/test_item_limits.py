@@ -96,11 +96,11 @@ def test_size_of_a_collection_is_that_of_its_encoding(value, members, fields):
 @settings(max_examples=3, deadline=None)
 @given(VALUES.map(dumps).filter(lambda item: len(item) < 30))
 def test_any_item_repeated_too_often_is_refused_with_the_id(item):
-    assert refusals(START + b"\x9f" + item * MAX_READS + b"\xff", is_typed=False) == [(7, "too_large")]
+    assert refusals(START + b"\x9f" + item * LARGE_BYTES + b"\xff", is_typed=False) == [(7, "too_large")]
 
 
 def test_chunks_of_a_string_count_as_items():
-    assert refusals(START + b"\x5f" + b"\x40" * MAX_READS + b"\xff", is_typed=False) == [(7, "too_large")]
+    assert refusals(START + b"\x5f" + b"\x40" * LARGE_BYTES + b"\xff", is_typed=False) == [(7, "too_large")]
 
 
 def test_wide_request_is_decoded_only_up_to_the_limit():
