@@ -10,13 +10,13 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from hashlib import sha256
 from pathlib import Path
-from time import monotonic
 from typing import NamedTuple, TypeVar, cast
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.client.replies import Fields
 from kvbus.core.capabilities import Capabilities, keyspace_capabilities
 from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
+from kvbus.gateway.clock import SYSTEM_CLOCK, Clock
 from kvbus.security.key_files import is_inline, read_secret
 
 DEFAULT_USER = "default"
@@ -51,10 +51,13 @@ class Description(NamedTuple):
 class User:
     """One set of kvbus credentials. All connections of a user share its client, so their requests are batched."""
 
-    def __init__(self, name: str, client: AsyncClient, key: str | Path | None = None) -> None:
+    def __init__(
+        self, name: str, client: AsyncClient, key: str | Path | None = None, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
         self.name = name
         self.client = client
         self.key = key
+        self.clock = clock
         self._description: Description | None = None
         self._requested_at = 0.0
         self._refresh: asyncio.Task[Description | ClientError] | None = None
@@ -66,10 +69,10 @@ class User:
             ClientError: No node has responded.
         """
         known = None if fresh else self._description
-        if known is not None and monotonic() - self._requested_at < _FRESH_SECONDS:
+        if known is not None and self.clock.monotonic() - self._requested_at < _FRESH_SECONDS:
             return known
         if self._refresh is None or self._refresh.done():
-            self._requested_at = monotonic()
+            self._requested_at = self.clock.monotonic()
             self._refresh = asyncio.create_task(self._fetch_description())
         if known is not None:
             return known
@@ -124,8 +127,8 @@ class User:
         try:
             hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
             # A node that still pauses a keyspace may not know yet that another node serves it in a new mode.
-            deadline = monotonic() + _PAUSE_WAIT_SECONDS
-            while self._description is not None and _has_paused_keyspace(hello) and monotonic() < deadline:
+            deadline = self.clock.monotonic() + _PAUSE_WAIT_SECONDS
+            while self._description is not None and _has_paused_keyspace(hello) and self.clock.monotonic() < deadline:
                 await asyncio.sleep(_PAUSE_POLL_SECONDS)
                 hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
         except ClientError as error:

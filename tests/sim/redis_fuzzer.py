@@ -109,19 +109,23 @@ def _run_case(gateway, random: Random, counts: Counter) -> None:
     counts.update({"connections": 1, "replies": len(replies), "error replies": len(errors)})
 
 
+def fuzz_cluster(seed: int, cases: int = _CASES_PER_CLUSTER) -> Counter:
+    """Run cases on a new cluster, and count them."""
+    counts, random = Counter(), Random(seed)
+    with simulated_gateway(simulated_cluster(seed=seed), has_password=True) as gateway:
+        for _ in range(cases):
+            _run_case(gateway, random, counts)
+    return counts
+
+
 def fuzz(seconds: float, seed: int) -> Counter:
-    """Run cases for ``seconds``, with a new cluster and the next seed after every few hundred, and count them."""
+    """Fuzz one cluster after another, each with the next seed, until ``seconds`` have passed."""
     counts, end = Counter(), monotonic() + seconds
     while monotonic() < end:
-        random = Random(seed)
         try:
-            with simulated_gateway(simulated_cluster(seed=seed), has_password=True) as gateway:
-                for _ in range(_CASES_PER_CLUSTER):
-                    _run_case(gateway, random, counts)
-                    if monotonic() >= end:
-                        break
+            counts += fuzz_cluster(seed)
         except BaseException as error:
-            error.add_note(f"Reproduce with: python -m tests.sim.redis_fuzzer {seconds:g} {seed}")
+            error.add_note(f"Reproduce with: python -m tests.sim.redis_fuzzer 1 {seed}")
             raise
         seed += 1
     return counts

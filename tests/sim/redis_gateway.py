@@ -34,6 +34,8 @@ DATABASES = dict(enumerate(KEYSPACES))
 PASSWORD = "correct-horse-battery"
 _PATIENCE_SECONDS = 120
 _ITERATION_SECONDS = 0.001
+STOPPED_CLOCK = Clock(lambda: 1000.0, lambda: 1000.0, lambda: 0.5)
+"""The clock of tests in which no description becomes old and no deadline passes."""
 
 
 def simulated_cluster(nodes: int = 1, seed: int = 0, **settings) -> SimulatedCluster:
@@ -201,7 +203,8 @@ class SimulatedGateway:
     ) -> None:
         self.loop = loop
         self.client = AwaitableClient(cluster.client(node))
-        user = User("shop", self.client)
+        clock = Clock(loop.time, loop.time, Random(0).random)
+        user = User("shop", self.client, clock=clock)
         users = Users({PASSWORD: user}) if has_password else Users({}, user)
         settings = Settings(
             [],
@@ -212,7 +215,6 @@ class SimulatedGateway:
             scripts=scripts,
         )
         self.metrics = Metrics()
-        clock = Clock(loop.time, loop.time, Random(0).random)
         self.service = Service(Gateway(settings, users, self.metrics, None), clock)
 
     def run(self, function):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from time import monotonic
 from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
@@ -210,8 +209,8 @@ async def _body(call: Call) -> bytes:
 async def _write(call: Call, value: bytes | None, version: _Version | None) -> Response:
     """Write a value, or delete the key if it is None. Without ``version``, a conflict causes a new evaluation."""
     client, key, options = call.user.client, call.arguments["key"], call.options(_TTL, *_WRITE_OPTIONS)
-    deadline = monotonic() + options.get(_DEADLINE.name, _DEFAULT_DEADLINE_MS) / 1000
-    while version is not None or monotonic() < deadline:
+    deadline = call.user.clock.monotonic() + options.get(_DEADLINE.name, _DEFAULT_DEADLINE_MS) / 1000
+    while version is not None or call.user.clock.monotonic() < deadline:
         rev, ctx = version or await _matching_revision(call)
         try:
             if rev is not None:

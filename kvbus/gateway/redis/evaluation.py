@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
 from math import inf
-from time import time
 
 from kvbus.client.replies import TxnConflict
 from kvbus.core.transaction import MAX_KEYS
@@ -111,7 +110,7 @@ class Evaluation:
     async def run_on_stored(self, job: Job) -> Reply:
         """Run a job that needs no commit on the keys as they were last read."""
         try:
-            return await self._run_job(job, new_view(self._keyspace, self._stored))
+            return await self._run_job(job, self._new_view())
         except RedisError as error:
             return error.as_reply()
 
@@ -147,7 +146,7 @@ class Evaluation:
         return (view, replies) if len(self._keys) <= MAX_KEYS else None
 
     async def _run_jobs(self, now_ms: int | None = None) -> tuple[View, list[Reply]]:
-        view, now = new_view(self._keyspace, self._stored, now_ms), self._monotonic()
+        view, now = self._new_view(now_ms), self._monotonic()
         self._yield_at = now + _STEP_SECONDS
         if self.has_scripts:
             # Half of the remaining time is reserved for the commit.
@@ -211,9 +210,9 @@ class Evaluation:
         await asyncio.sleep(0)
         self._yield_at = self._monotonic() + _STEP_SECONDS
 
-
-def new_view(keyspace: KeyspaceInfo, stored: Mapping[bytes, Stored], now_ms: int | None = None) -> View:
-    return View(keyspace, {key: Entry(*state) for key, state in stored.items()}, now_ms or int(time() * 1000))
+    def _new_view(self, now_ms: int | None = None) -> View:
+        entries = {key: Entry(*state) for key, state in self._stored.items()}
+        return View(self._keyspace, entries, now_ms or int(self._store.clock.time() * 1000))
 
 
 def run(call: Call, view: View) -> Reply:

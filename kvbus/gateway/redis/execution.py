@@ -10,13 +10,13 @@ from kvbus.client.replies import TxnConflict
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError, Conflict, TooLarge, Unauthorized
-from kvbus.gateway.redis.evaluation import Evaluation, new_view, run
+from kvbus.gateway.redis.evaluation import Evaluation, run
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import RedisError, Reply
 from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
-from kvbus.gateway.redis.requests.store import Store, Stored
+from kvbus.gateway.redis.requests.store import Store
 from kvbus.gateway.redis.requests.turns import Losses
-from kvbus.gateway.redis.view import Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
+from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
 from kvbus.gateway.users import SETTINGS_ERRORS
 
 _LONGEST_CYCLE_SECONDS = 0.5
@@ -201,7 +201,7 @@ async def _increment(store: Store, view: View, jobs: Sequence[Job]) -> list[Repl
     (update,) = entry.updates
     assert isinstance(update, Increment)
     total = await store.increment(view.keyspace, key, update.by, jobs[0].deadline)
-    view = new_view(view.keyspace, {key: Stored(b"%d" % (total - update.by), None, 0)})
+    view = View(view.keyspace, {key: Entry(b"%d" % (total - update.by), None, 0)}, view.now_ms)
     return [run(job.calls[0], view) for job in jobs]
 
 

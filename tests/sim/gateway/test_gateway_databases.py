@@ -11,7 +11,7 @@ from kvbus.gateway import databases
 from kvbus.gateway.databases import Databases
 from kvbus.gateway.settings import Address, Settings
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import DATABASES, AwaitableClient, simulated_cluster, simulated_gateway
+from tests.sim.redis_gateway import DATABASES, STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, Fails, raising
 
 CREATED = {"mode": "cp", "placement": "one", "typed": True, "value_bytes": 1 << 20}
@@ -27,7 +27,7 @@ def starting(client, keyspaces=("redis",), *, create=True, creators=None, nodes=
     settings = Settings([], redis=Address("127.0.0.1", 0), databases=dict(enumerate(keyspaces)), create=create)
     return Databases(
         settings,
-        User("default", client),
+        User("default", client, clock=STOPPED_CLOCK),
         creators or [client],
         lambda address: nullcontext(nodes[address] if nodes else client),
     )

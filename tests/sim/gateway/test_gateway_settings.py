@@ -11,7 +11,7 @@ from kvbus.errors import RequestTimeout
 from kvbus.gateway.http import keys
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import AwaitableClient, simulated_cluster, simulated_gateway
+from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, QUEUED, Fails, raising
 
 AP, TYPED_AP = {"mode": "ap"}, {"mode": "ap", "typed": True}
@@ -79,7 +79,7 @@ def test_a_refusal_stands_if_no_node_describes_the_keyspace(cluster):
 )
 def test_the_first_http_request_follows_the_new_settings(cluster, before, after, operation, arguments, status):
     async def run(client):
-        user = User("shop", AwaitableClient(client))
+        user = User("shop", AwaitableClient(client), clock=STOPPED_CLOCK)
         await user.describe()
         recreate(cluster, after)
         if operation is keys.GET:

@@ -15,7 +15,7 @@ from kvbus.gateway.http.openapi import describe
 from kvbus.gateway.http.watches import Watches
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import AwaitableClient, simulated_cluster
+from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster
 
 KEY = "/v1/kv/one/k"
 
@@ -31,7 +31,7 @@ class Http:
 
     def __init__(self, client):
         self.client = AwaitableClient(client)
-        user = User("shop", self.client)
+        user = User("shop", self.client, clock=STOPPED_CLOCK)
         self._operations = [keys.GET, keys.PUT, keys.DELETE, keys.INCR, Watches().operation]
         self._app = App(self._operations, {}, lambda _: user, None, Metrics())
 

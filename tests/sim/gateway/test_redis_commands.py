@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from time import time
 
 import pytest
 
@@ -15,7 +14,7 @@ from kvbus.gateway.redis import scheduler
 from kvbus.gateway.redis.commands.table import COMMANDS
 from kvbus.gateway.redis.session import MAX_QUEUED_BYTES
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
-from tests.sim.redis_fuzzer import fuzz
+from tests.sim.redis_fuzzer import fuzz_cluster
 from tests.sim.redis_gateway import KEYSPACES, PASSWORD, packed, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, QUEUED, Fails, raising
 from tests.tidy.tree import CHECKOUT
@@ -48,12 +47,12 @@ def redis(gateway):
 
 
 # fmt: off
-def test_set_honours_every_option(redis):
+def test_set_honours_every_option(gateway, redis):
     check(
         redis,
         "SET k 1 XX", None, "SET k 1 NX EX 100", OK, "SET k 2 NX", None, "SET k 2 NX GET", b"1",
         "SET k 3 XX GET KEEPTTL", b"1", "TTL k", 100, "SET k 4", OK, "TTL k", -1, "set k 5 px 50000", OK, "TTL k", 50,
-        f"SET k 6 EXAT {int(time()) + 5000}", OK, "EXPIRE k 4000 LT", 1, "SET k 7 PXAT 1", OK, "EXISTS k", 0,
+        f"SET k 6 EXAT {int(gateway.loop.now) + 5000}", OK, "EXPIRE k 4000 LT", 1, "SET k 7 PXAT 1", OK, "EXISTS k", 0,
         "SET k 1 NX XX", Fails("syntax"), "SET k 1 EX 1 KEEPTTL", Fails("syntax"), "SET k 1 EX", Fails("syntax"),
         "SET k 1 EX 0", Fails("invalid expire time in 'set'"), "SET k 1 EX 01", Fails("not an integer"), "GET k", None,
     )
@@ -507,4 +506,4 @@ def test_manual_lists_every_command():
 
 
 def test_fuzzer_finds_no_crash_or_hang():
-    assert fuzz(2, seed=1)["replies"] > 0
+    assert fuzz_cluster(seed=1, cases=100)["replies"] > 0

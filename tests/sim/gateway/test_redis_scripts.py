@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 from hashlib import sha1
-from itertools import count
 
 import pytest
 from structlog.testing import capture_logs
@@ -179,10 +178,17 @@ def test_a_script_may_wait_for_an_undeclared_key_or_choose_one_at_random(redis):
     assert redis("EVAL", "return math.random(1e9)", 0) != redis("EVAL", "return math.random(1e9)", 0)
 
 
-def test_a_script_may_name_a_key_after_the_time(redis, monkeypatch):
-    monkeypatch.setattr(evaluation, "time", count(1_800_000_000).__next__)
+def test_a_script_may_name_a_key_after_the_time(gateway, redis):
+    gateway.loop.now = 1_800_000_000
+
+    def let_a_second_pass():
+        gateway.loop.now += 1
+
+    # The first run finds the key's name, and the second run follows the read of that key.
+    gateway.client.before["get_many"] = let_a_second_pass
     script = "local key = 'event:' .. redis.call('TIME')[1]; redis.call('SET', key, 1); return key"
     assert redis("EVAL", script, 0) == b"event:1800000000"
+    assert gateway.loop.now > 1_800_000_001
     assert redis("GET event:1800000000") == b"1"
 
 
@@ -264,7 +270,7 @@ def test_the_cache_evicts_the_least_recently_used_script(redis, monkeypatch, lim
 
 def test_each_user_has_a_cache_of_its_own(gateway, redis):
     other = gateway.connect()
-    gateway.run(lambda: other._protocol._session.select(User("other", gateway.client), 0))
+    gateway.run(lambda: other._protocol._session.select(User("other", gateway.client, clock=gateway.service.clock), 0))
     sha = redis("SCRIPT", "LOAD", "return 1")
     assert other.pipeline(("EVALSHA", sha, 0), "SCRIPT FLUSH") == [Fails("^NOSCRIPT"), OK]
     assert redis("EVALSHA", sha, 0) == 1

@@ -24,7 +24,7 @@ from tests.sim.backups import back_up
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import finish, leave, wait_for
-from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient
 from tests.sim.restarts import restart, start_with
 from tests.sim.switches import OTHER, VALUES, Command, cluster, served, switch
 from tests.sim.watchers import read as read_watch
@@ -530,7 +530,7 @@ def test_console_shows_a_key_whose_keyspace_is_switched_just_before_the_read(mod
     world = cluster(mode)
     with world.client() as client:
         survey = Survey("n1", client.hello(), client.topology(), [], {})
-        user = User("default", AwaitableClient(client))
+        user = User("default", AwaitableClient(client), clock=STOPPED_CLOCK)
         user.client.before["get"] = lambda: switch(world)
         view = asyncio.run(key_view(Call(None, user, {"keyspace": "default", "key": b"key-1"}), survey))
     assert (view["values"], view["rev"] is None) == (["value-1"], mode == "cp")

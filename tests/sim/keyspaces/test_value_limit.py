@@ -29,7 +29,7 @@ from kvbus_modes.cp.requests import engine_reads
 from tests.sim.backups import perform
 from tests.sim.node_requests import ask, refusal
 from tests.sim.old_members import run_old_version
-from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient
 from tests.sim.worlds import settled_world
 
 MIB = 1 << 20
@@ -203,7 +203,7 @@ def test_the_http_gateway_follows_the_limit_at_once():
         return (await keys.PUT.handle(Call(request, user, {"keyspace": "pages", "key": b"k"}))).status_code
 
     async def run():
-        user = User("shop", AwaitableClient(world.client()))
+        user = User("shop", AwaitableClient(world.client()), clock=STOPPED_CLOCK)
         with pytest.raises(TooLarge, match="kvbus keyspace set pages --value-bytes"):
             await put(user, MIB)
         configure(world, value_bytes=MIB)

@@ -6,7 +6,6 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from random import uniform
 
 from kvbus.gateway.clock import Clock
 
@@ -14,8 +13,8 @@ _QUEUE_SECONDS = 1.0
 """During an overload, the queue holds only as much work as the workers can do in this time."""
 _OVERLOAD_SECONDS = 2.0
 """An overload is over when no script has been refused for this long."""
-_PAUSE_SECONDS = (1.0, 2.0)
-"""The range of the delay of a refusal. Without it, clients that retry at once would take the CPU from the workers."""
+_PAUSE_SECONDS = 1.0
+"""The shortest delay of a refusal. Without it, clients that retry at once would take the CPU from the workers."""
 _SMOOTHING = 0.1
 
 
@@ -41,7 +40,7 @@ class Admission:
         if now >= self._overloaded_until or queued_seconds <= _QUEUE_SECONDS:
             return True
         self._overloaded_until = now + _OVERLOAD_SECONDS
-        await asyncio.sleep(min(uniform(*_PAUSE_SECONDS), latest_reply - now))
+        await asyncio.sleep(min(_PAUSE_SECONDS * (1 + self._clock.random()), latest_reply - now))
         return False
 
     @asynccontextmanager
