@@ -57,6 +57,9 @@ def entries(
                 yield number, record
     except (EOFError, OSError, UnicodeError, zlib.error) as error:
         yield number + 1, BadRecord(f"the file is corrupt from this line on ({error})")
+    except MemoryError:
+        # An array, a map of keys and an export are valid at any size, so their items cannot be limited.
+        yield number + 1, BadRecord(f"the rest of the file does not fit into memory; write {_EXAMPLE} on each line")
 
 
 def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entry]:

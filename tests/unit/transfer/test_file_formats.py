@@ -231,6 +231,16 @@ def test_wide_record_is_refused_without_being_decoded(template, item, monkeypatc
     assert "1000 JSON items" in str(problems)
 
 
+def test_document_that_does_not_fit_into_memory_is_reported_with_the_remedy(monkeypatch):
+    def exhaust_memory(*_):
+        raise MemoryError
+
+    monkeypatch.setattr("kvbus.transfer.records.decoder.raw_decode", exhaust_memory)
+    records, problems = read(b'{"a": 1, "b": 2}')
+    assert not records
+    assert "does not fit into memory" in problems[1]
+
+
 def test_limit_on_items_applies_to_each_record_and_not_to_strings(monkeypatch):
     monkeypatch.setattr("kvbus.transfer.records.MAX_RECORD_ITEMS", 1000)
     listed = [{"key": f"k{number}", "value": '",[{' * (40_000 if number == 0 else 1)} for number in range(2000)]
