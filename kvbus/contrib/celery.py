@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache
 from os import urandom
 from typing import Any
 
@@ -14,18 +13,12 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 
 from kvbus.client import Client
-from kvbus.contrib.expiring_values import to_ttl_ms
+from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
 from kvbus.contrib.outages import through_failover
 from kvbus.errors import ConfigError, TooLarge, without_secrets
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _ID_BYTES = 16
-
-
-@cache
-def _client(url: str, **options: Any) -> Client:
-    """Return a client that all threads share, because Celery creates a backend for each thread."""
-    return Client.from_url(url, **options)
 
 
 class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -45,7 +38,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
     @property
     def _client(self) -> Client:
         options = self.app.conf.result_backend_transport_options
-        return _client(self.url, **{name: options[name] for name in _CLIENT_OPTIONS if name in options})
+        return shared_client(self.url, **{name: options[name] for name in _CLIENT_OPTIONS if name in options})
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         backend: Any = super()

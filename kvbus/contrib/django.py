@@ -11,23 +11,10 @@ from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.cache import SessionStore  # pyright: ignore[reportMissingTypeStubs]
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # pyright: ignore[reportMissingTypeStubs]
 
-from kvbus.client import Client
-from kvbus.contrib.expiring_values import ExpiringValues, ValuesOrMisses, connect, to_ttl_ms
+from kvbus.contrib.expiring_values import ExpiringValues, ValuesOrMisses, shared_client, to_ttl_ms
 from kvbus.contrib.outages import CircuitBreaker
 
 _PREFIX = "django/"
-
-
-@cache
-def _client(location: str | tuple[str, ...], options: tuple[tuple[str, Any], ...]) -> Client:
-    """Return a client that all threads share.
-
-    Django creates a backend for each thread, and a server may start a thread for each request. A client per backend
-    would therefore reconnect for every request.
-    """
-    return connect(location, **dict(options))
-
-
 _breaker_of = cache(CircuitBreaker)
 
 
@@ -45,10 +32,9 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
-        hashable_location = location if isinstance(location, str) else tuple(location)
         options = dict(params.get("OPTIONS", {}))
         ignores_outages = options.pop("ignore_outages", False)
-        client = _client(hashable_location, tuple(options.items()))
+        client = shared_client(location if isinstance(location, str) else tuple(location), **options)
         values = ExpiringValues(client, lambda: _PREFIX)
         self._values = ValuesOrMisses(values, _breaker_of(client)) if ignores_outages else values
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from hashlib import sha256
 from typing import Any, TypeVar
 
@@ -47,6 +48,14 @@ def connect(location: str | Sequence[str], **options: Any) -> Client:
         return Client.from_url(location, **options)
     # Django's Redis and memcached backends also accept semicolons between addresses.
     return Client(location.replace(";", ",") if isinstance(location, str) else location, **options)
+
+
+shared_client = cache(connect)
+"""Return a client that all threads share.
+
+Django and Celery create a backend for each thread, and a server may start a thread for each request. A client per
+backend would therefore reconnect for every request.
+"""
 
 
 class ExpiringValues:

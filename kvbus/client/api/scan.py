@@ -118,12 +118,10 @@ def _entries(keys: list[bytes], columns: list[list[bytes]], ttls: object, degrad
     return list(entries)
 
 
-class Entries(Iterator[ScanEntry]):
-    """An iterator over the entries of a scan."""
+class _ScanStatus:
+    """The facts about a scan that both of its iterators report."""
 
-    def __init__(self, scan: Scan, entries: Generator[ScanEntry]) -> None:
-        self._scan = scan
-        self._entries = entries
+    _scan: Scan
 
     @property
     def degraded(self) -> bool:
@@ -134,6 +132,14 @@ class Entries(Iterator[ScanEntry]):
     def receipt(self) -> Fields | None:
         """The consistency guarantee of the most recent page, if a receipt was requested."""
         return self._scan.receipt
+
+
+class Entries(_ScanStatus, Iterator[ScanEntry]):
+    """An iterator over the entries of a scan."""
+
+    def __init__(self, scan: Scan, entries: Generator[ScanEntry]) -> None:
+        self._scan = scan
+        self._entries = entries
 
     def __next__(self) -> ScanEntry:
         return next(self._entries)
@@ -143,22 +149,12 @@ class Entries(Iterator[ScanEntry]):
         self._entries.close()
 
 
-class AsyncEntries(AsyncIterator[ScanEntry]):
+class AsyncEntries(_ScanStatus, AsyncIterator[ScanEntry]):
     """An asynchronous iterator over the entries of a scan."""
 
     def __init__(self, scan: Scan, entries: AsyncGenerator[ScanEntry, None]) -> None:
         self._scan = scan
         self._entries = entries
-
-    @property
-    def degraded(self) -> bool:
-        """Whether too few replicas responded for any page so far, including pages without keys."""
-        return self._scan.degraded
-
-    @property
-    def receipt(self) -> Fields | None:
-        """The consistency guarantee of the most recent page, if a receipt was requested."""
-        return self._scan.receipt
 
     async def __anext__(self) -> ScanEntry:
         return await anext(self._entries)

@@ -28,7 +28,7 @@ def test_add_stores_every_value_that_set_stores(client, caplog, size):
 
 
 def test_django_raises_only_for_a_new_session_that_is_too_large(client, monkeypatch):
-    monkeypatch.setattr(django, "_client", lambda *_: client)
+    monkeypatch.setattr(django, "shared_client", lambda *_: client)
     cache, page = django.KvbusCache("unused", {}), "x" * LIMIT
     with pytest.raises(TooLarge):
         cache.add("django.contrib.sessions.cache" + "a" * 32, page)
