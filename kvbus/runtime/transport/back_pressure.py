@@ -12,6 +12,7 @@ import os
 import sys
 from contextlib import suppress
 from ctypes import addressof, create_string_buffer
+from dataclasses import dataclass
 from socket import IPPROTO_TCP, SOL_SOCKET, socket
 from struct import pack
 from threading import Event, Thread
@@ -20,19 +21,20 @@ from time import monotonic
 import zmq
 
 PAUSE_SECONDS = 0.45
-"""The length of one pause.
+"""The length of an ordinary pause.
 
 TCP retransmits after 0.2, 0.6 and 1.4 s. The pause must be over before the second retransmission, or the connection's
 heartbeat times out.
 """
 _THROTTLE_SECONDS = 2.0
 _POLL_SECONDS = 0.02
-_SENDING_MS = 40
+_MAX_GROWTH_BYTES = 8 << 20
+"""A pause lasts until ZeroMQ holds at most this much more of the client's data than when its throttling began."""
 _MAX_CLIENTS = 32
 # Python's socket module does not define these constants. Sources: asm-generic/socket.h, and struct tcp_info in
 # linux/tcp.h.
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
-_TCP_INFO, _LAST_DATA_RECV_AT = 11, 52
+_TCP_INFO, _BYTES_RECEIVED_AT = 11, 128
 # A classic BPF program. Each instruction has an opcode, two jump offsets and a value. A packet begins with its TCP
 # header. Source: linux/filter.h.
 _INSTRUCTIONS = (
@@ -49,48 +51,62 @@ _CODE = create_string_buffer(b"".join(pack("=HBBI", *each) for each in _INSTRUCT
 _DROP_DATA_FILTER = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
 
 
+@dataclass(slots=True)
+class _Throttle:
+    """The end of one client's throttling, and the bytes that the node has taken from ZeroMQ since its start."""
+
+    until: float
+    taken_bytes: int = 0
+
+
 class BackPressure:
-    """Throttles clients until the node has caught up. A client is throttled for two seconds at a time.
+    """Throttles clients until the node has caught up, or has not reported them for two seconds.
 
     Each throttled client has a thread that pauses the connection whenever data arrives. The event loop cannot do this.
     An overloaded loop polls too rarely, and a loop that is waiting for the disk cannot lift a pause in time.
+
+    A node that is short of CPU time takes less during a pause than a client can send between two pauses. The pause is
+    then prolonged, because ZeroMQ's queue would otherwise grow without a limit.
     """
 
     def __init__(self) -> None:
         self._caught_up = Event()
-        self._threads: dict[bytes, Thread] = {}
+        self._throttles: dict[bytes, _Throttle] = {}
 
-    def throttle(self, client: bytes, message: zmq.Frame) -> None:
-        """Throttle the client that sent ``message``."""
-        if sys.platform != "linux" or (client in self._threads and self._threads[client].is_alive()):
+    def throttle(self, client: bytes, message: zmq.Frame, taken_bytes: int) -> None:
+        """Throttle the client that sent ``message``. The node has taken ``taken_bytes`` from it since the last call."""
+        until = monotonic() + _THROTTLE_SECONDS
+        if (throttle := self._throttles.get(client)) is not None:
+            throttle.until, throttle.taken_bytes = until, throttle.taken_bytes + taken_bytes
             return
-        if len(self._threads) >= _MAX_CLIENTS:
-            self._threads = {name: thread for name, thread in self._threads.items() if thread.is_alive()}
-        connection = _connection(message) if len(self._threads) < _MAX_CLIENTS else None
-        if connection is None:
+        if sys.platform != "linux" or len(self._throttles) >= _MAX_CLIENTS or not (connection := _connection(message)):
             return
         self._caught_up.clear()
-        thread = Thread(target=self._throttle_loop, args=[connection], name="back-pressure", daemon=True)
+        self._throttles[client] = _Throttle(until)
         try:
-            thread.start()
+            Thread(target=self._throttle_loop, args=[client, connection], name="back-pressure", daemon=True).start()
         except RuntimeError:  # The process may have reached its thread limit.
             connection.close()
-        else:
-            self._threads[client] = thread
+            del self._throttles[client]
 
     def release_all(self) -> None:
         """Stop throttling all clients."""
         self._caught_up.set()
 
-    def _throttle_loop(self, connection: socket) -> None:
-        deadline = monotonic() + _THROTTLE_SECONDS
+    def _throttle_loop(self, client: bytes, connection: socket) -> None:
+        throttle = self._throttles[client]
         with connection, suppress(OSError):
-            while monotonic() < deadline and not self._caught_up.is_set():
-                if _silent_ms(connection) < _SENDING_MS:
+            allowed_bytes, seen_bytes = _received_bytes(connection) + _MAX_GROWTH_BYTES, None
+            while monotonic() < throttle.until and not self._caught_up.is_set():
+                if _received_bytes(connection) != seen_bytes:
                     connection.setsockopt(SOL_SOCKET, _SO_ATTACH_FILTER, _DROP_DATA_FILTER)
-                    self._caught_up.wait(PAUSE_SECONDS)
+                    seen_bytes = _received_bytes(connection)
+                    while not self._caught_up.wait(PAUSE_SECONDS) and monotonic() < throttle.until:
+                        if seen_bytes <= allowed_bytes + throttle.taken_bytes:
+                            break
                     connection.setsockopt(SOL_SOCKET, _SO_DETACH_FILTER, 0)
                 self._caught_up.wait(_POLL_SECONDS)
+        del self._throttles[client]
 
 
 def _connection(message: zmq.Frame) -> socket | None:
@@ -109,7 +125,7 @@ def _connection(message: zmq.Frame) -> socket | None:
         return None
 
 
-def _silent_ms(connection: socket) -> int:
-    """Return the number of milliseconds since the connection last received data."""
-    info = connection.getsockopt(IPPROTO_TCP, _TCP_INFO, _LAST_DATA_RECV_AT + 4)
-    return int.from_bytes(info[_LAST_DATA_RECV_AT:], sys.byteorder)
+def _received_bytes(connection: socket) -> int:
+    """Return the number of bytes that the connection has received."""
+    info = connection.getsockopt(IPPROTO_TCP, _TCP_INFO, _BYTES_RECEIVED_AT + 8)
+    return int.from_bytes(info[_BYTES_RECEIVED_AT:], sys.byteorder)

@@ -131,7 +131,7 @@ class ClientPort:
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
         if origin.routing_id in self._routes and self._unread_replies.is_connected(origin.routing_id):
-            self._back_pressure.throttle(origin.routing_id, frame)
+            self._back_pressure.throttle(origin.routing_id, frame, len(body) * (_REQUESTS_PER_CLOCK_READ + 1))
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes) -> bool:
         """Reject a read request early if its client has too many unread replies.

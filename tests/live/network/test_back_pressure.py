@@ -34,7 +34,7 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
         dealer.send(bodies[0])
         name = router.recv(copy=False)
         assert router.recv() == bodies[0]
-        pressure.throttle(name.bytes, name)
+        pressure.throttle(name.bytes, name, 0)
         arrived = 1
         while dealer.send(bodies[arrived]) or router.poll(150):
             assert router.recv_multipart()[1] == bodies[arrived]
@@ -46,6 +46,31 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
         for body in bodies[arrived + 1 :]:
             dealer.send(body)
         assert [router.recv_multipart()[1] for _ in bodies[arrived:]] == bodies[arrived:]
+    finally:
+        pressure.release_all()
+        context.destroy(0)
+
+
+def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"PAUSE_SECONDS": 0.01, "_THROTTLE_SECONDS": 60.0, "_MAX_GROWTH_BYTES": 0}.items():
+        monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", value)
+    pressure, context = BackPressure(), open_context()
+    settings = SocketSettings(heartbeat_ms=0)
+    router, dealer = (open_socket(context, kind, settings) for kind in (zmq.ROUTER, zmq.DEALER))
+    try:
+        dealer.connect(f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}")
+        dealer.send(_BODY)
+        name, _ = router.recv_multipart(copy=False)
+        pressure.throttle(name.bytes, name, 0)
+        arrived = 0
+        # TCP's retransmissions would pass between ordinary pauses within this time.
+        while dealer.send(_BODY) or router.poll(1000):
+            router.recv_multipart()
+            arrived += 1
+            assert arrived < 500, "the client is never held"
+            sleep(0.005)
+        pressure.throttle(name.bytes, name, 2 * (arrived + 1) * len(_BODY))
+        assert router.poll(30_000)
     finally:
         pressure.release_all()
         context.destroy(0)
