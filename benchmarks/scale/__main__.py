@@ -57,9 +57,9 @@ def _capacity(per_machine: int, raft_groups: int | None, seconds: float) -> Iter
             yield f"{load.name}: the fourth machine adds less than {_MIN_GAIN - 1:.0%}"
 
 
-def _changes(per_machine: int, raft_groups: int | None) -> Iterator[str]:
+def _changes(per_machine: int, raft_groups: int | None, loses_power: bool) -> Iterator[str]:
     """Print the cost of each change, and yield the bounds that are missed."""
-    for each in measure_changes(Machines(per_machine, raft_groups)):
+    for each in measure_changes(Machines(per_machine, raft_groups), loses_power=loses_power):
         last = f", the last of which started at {max(each.failed_at):.2f} s" if each.failed_at else ""
         print(
             f"{each.name} in {each.seconds:.0f} s: {each.moved} replicas move (minimum {each.minimum}), with "
@@ -79,9 +79,15 @@ def main(
     per_machine: Annotated[int, typer.Option(min=1, max=16, help="The number of nodes on each machine.")] = 8,
     raft_groups: Annotated[int | None, typer.Option(help="The default is the number that kvbus init chooses.")] = None,
     seconds: Annotated[float, typer.Option(min=0.01, help="Virtual seconds per measurement of the capacity.")] = 0.15,
+    power_failure: Annotated[
+        bool, typer.Option(help="The failing machine loses its power instead of crashing.")
+    ] = False,
 ) -> None:
     """Measure the capacity of simulated machines, and the cost of adding and removing one."""
-    parts = {"capacity": _capacity(per_machine, raft_groups, seconds), "changes": _changes(per_machine, raft_groups)}
+    parts = {
+        "capacity": _capacity(per_machine, raft_groups, seconds),
+        "changes": _changes(per_machine, raft_groups, power_failure),
+    }
     if only and only not in parts:
         raise typer.BadParameter(f"there is no part {only!r}; the parts are: {', '.join(parts)}")
     if raft_groups not in (None, 1, 2, 4, 8, 16, 32, 64):

@@ -1,4 +1,4 @@
-"""A machine joins, another loses its power and is force-removed, and a third is decommissioned, all under load."""
+"""A machine joins, another fails and is force-removed, and a third is decommissioned, all under load."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from kvbus.client.replies import Outcome
 from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS
 
 _CLIENTS, _CALLS_PER_SECOND = 4, 100
-_FAILS = "loses its power and is force-removed"
 _OUTAGE_SECONDS = 8.0
 _DETECTION_SECONDS = 2.0
-"""A machine without power closes no connections, so its clients notice the failure only by missing heartbeats."""
+"""A machine without power closes no connections, so only missing heartbeats reveal its failure.
+
+A put that was sent to it by then has an unknown outcome, and the client must not repeat it.
+"""
 
 
 class Change(NamedTuple):
@@ -26,6 +28,7 @@ class Change(NamedTuple):
         minimum: The number of replicas that the machine holds after its join, or held before its removal.
         racks: The lowest number of racks that hold a replica of one partition.
         failed_at: When each failed call started, in seconds from the start of the change.
+        is_silent: Whether the change began with a power failure.
         lost: The number of acknowledged puts that a get does not return after the change.
     """
 
@@ -38,12 +41,13 @@ class Change(NamedTuple):
     racks: int
     calls: int
     failed_at: list[float]
+    is_silent: bool
     lost: int
 
     @property
     def has_avoidable_failures(self) -> bool:
-        """Whether a call has failed, other than one that was sent before its client could notice a power failure."""
-        return any(_FAILS not in self.name or at > _DETECTION_SECONDS for at in self.failed_at)
+        """Whether a call has failed that was neither in flight at the failure nor sent before anyone could notice."""
+        return any(at > (_DETECTION_SECONDS if self.is_silent else 0.0) for at in self.failed_at)
 
 
 class _Traffic:
@@ -92,20 +96,21 @@ def _has_value(outcome: Outcome, value: bytes) -> bool:
     return value in getattr(outcome, "values", ())
 
 
-def _lose(cluster: Machines, machine: str) -> None:
+def _lose(cluster: Machines, fail: Callable[[str], None], machine: str) -> None:
     for name in cluster.nodes[machine]:
-        cluster.world.lose_power(name)
+        fail(name)
     cluster.world.timeline.run(_OUTAGE_SECONDS)
     cluster.leave(machine, is_lost=True)
 
 
-def measure_changes(cluster: Machines) -> Iterator[Change]:
-    """Make the three changes, and yield the result of each."""
+def measure_changes(cluster: Machines, *, loses_power: bool = False) -> Iterator[Change]:
+    """Make the three changes, and yield the result of each. The failing machine's nodes crash, or lose their power."""
     world, traffic = cluster.world, _Traffic(cluster)
     world.timeline.run(2.0)
+    failure, fail = ("loses its power", world.lose_power) if loses_power else ("crashes", world.kill)
     steps: list[tuple[str, str, Callable[[str], None]]] = [
         ("joins", "d", cluster.join),
-        (_FAILS, "b", partial(_lose, cluster)),
+        (f"{failure} and is force-removed", "b", partial(_lose, cluster, fail)),
         ("is decommissioned", "c", cluster.leave),
     ]
 
@@ -123,5 +128,5 @@ def measure_changes(cluster: Machines) -> Iterator[Change]:
             f"machine {machine} {event}", seconds, cluster.moved, sum(row.count(machine) for row in (*before, *after)),
             sum(process.sent_bytes[kind] for process in cluster.processes for kind in TOPOLOGY_FRAME_KINDS),
             len(world.topology.groups), min(len(set(row)) for row in after), traffic.calls,
-            [at - started_at for at in traffic.failed_at], lost,
+            [at - started_at for at in traffic.failed_at], loses_power and machine == "b", lost,
         )  # fmt: skip

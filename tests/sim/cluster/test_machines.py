@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from benchmarks.scale.changes import measure_changes
 from benchmarks.scale.cluster import Machines
 from kvbus.cluster.paxos import DOCUMENT
@@ -29,8 +31,9 @@ def leaders(world):
     }
 
 
-def test_machines_join_fail_and_leave_under_load():
-    for change in measure_changes(Machines(2)):
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_machines_join_fail_and_leave_under_load(loses_power):
+    for change in measure_changes(Machines(2), loses_power=loses_power):
         assert (change.lost, change.has_avoidable_failures) == (0, False)
         assert change.moved <= 1.5 * change.minimum
         assert change.racks == (2 if "decommissioned" in change.name else 3)
