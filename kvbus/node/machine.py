@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ROUNDING_MS, ClusterClock
+from kvbus.cluster.early_frames import EarlyFrames
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
 from kvbus.cluster.hang_detector import HangDetector
@@ -135,6 +136,7 @@ class Node:
         self.clock = protocols.clock
         self._hang_detector = None if self.clock is None else HangDetector(self.topology, self.links, self.clock)
         self.outages = PeerOutages(self.topology, self.links, context.peer_supports)
+        self._early_frames = EarlyFrames(self.links)
         self.stopping = False
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
@@ -194,6 +196,8 @@ class Node:
             pacer.begin_step(tick)
         if has_events := not tick.is_routine and tick.has_events():
             tick = self._record_link_events(tick)
+        if self._early_frames.held:
+            tick = self._early_frames.step(tick, out)
         has_cluster_input = has_unexpected_sender = False
         previous_sender = None
         for peer, frame in tick.frames:
@@ -331,6 +335,8 @@ class Node:
             self.links.set(peer, is_up)
             if is_up:
                 self.gossip.record_link_up(peer)
+        for peer in tick.inbound_peers:
+            self._early_frames.record_connection(peer, tick.now)
         if tick.has_left:
             self.links.record_removal()
         for reason in tick.fencing_reasons:

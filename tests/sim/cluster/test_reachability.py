@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.machine_steps import put
 from tests.sim.rebuilds import cluster, is_ready, wait_until_ready
 from tests.sim.restarts import restart
 
@@ -77,3 +78,21 @@ def test_a_new_member_that_cannot_connect_does_not_make_the_others_unready(monke
     world.timeline.run(15, until=lambda: not all(is_ready(world, name) for name in founders))
     assert "new" in world.members()
     assert all(is_ready(world, name) for name in founders)
+
+
+def test_a_write_is_acknowledged_although_it_arrives_before_the_replica_has_connected_back(monkeypatch):
+    world = cluster("ap")
+    shell, write = world.open_shell("n2"), put(b"key")
+    world.timeline.run(1)
+    world.kill("n3")
+    world.timeline.run(0.1)
+    world.start("n3")
+    with monkeypatch.context() as patch:
+        misdirect(patch, world, ["n3"], "n2")
+        world.timeline.run(1, until=lambda: world.processes["n2"].node.links.reachable() == 0b111)
+        shell.submit(write)
+        world.timeline.run(0.01)
+    world.timeline.run(0.35)
+    assert write.outcome is not None
+    assert not write.outcome.degraded
+    assert not world.processes["n2"].node.modes["ap"].status()["open_writes"]
