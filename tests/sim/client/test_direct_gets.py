@@ -167,13 +167,15 @@ def test_replica_that_missed_a_touch_causes_a_fallback_which_is_counted_once():
     assert client.get(b"k").value == b"touched"
     assert world.ops[1:] == [*DIRECT, "get"]
     world.heal()
+    # The fallback may have gone to the writer, whose read repair was lost too.
+    world.client(writer).get(b"k", r=3)
     world.timeline.run(1)
     loads = [process.node.metrics.keyspaces["default"].operations for process in world.processes.values()]
     load = sum(each["get"] for each in loads)
     world.time_gets(client, 3)
     assert sum(each["get"] for each in loads) == load + 2
-    assert world.ops[4:] == DIRECT * 3
-    assert world.counted_gets("ap") == counted + 4
+    assert world.ops[5:] == DIRECT * 3
+    assert world.counted_gets("ap") == counted + 5
 
 
 def test_value_of_a_deposed_leader_is_not_accepted():
