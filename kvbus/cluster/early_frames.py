@@ -6,6 +6,7 @@ between would be dropped, and the peer would wait for it until its deadline.
 
 from __future__ import annotations
 
+from kvbus.cluster.clock import CLOCK_FRAME_KINDS
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex
@@ -39,7 +40,8 @@ class EarlyFrames:
             else:
                 out.wake(until)
         for peer, frame in tick.frames:
-            if peer in self.held:
+            # A delay in one direction would distort the comparison of the clocks.
+            if peer in self.held and frame[:1] not in CLOCK_FRAME_KINDS:
                 self.held[peer][1].append(frame)
             else:
                 frames.append((peer, frame))
