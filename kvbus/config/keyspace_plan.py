@@ -100,14 +100,8 @@ def _problems(
             f"mode: the section names no mode; write {setting_text('mode', existing['mode'])} to keep it, or "
             f"{setting_text('mode', mode)} to switch the keyspace"
         )
-    for key in capabilities.rejected_settings(section.model_fields_set):
-        yield f"{key}: {capabilities.describe_settings(mode)}; remove this setting"
-    if section.placement != "keys" and not capabilities.supports_placement:
-        yield f"placement: mode {mode} supports only placement keys; remove this setting"
-    if section.typed and not capabilities.supports_typed:
-        yield f"typed: mode {mode} has no typed keyspaces; remove this setting"
-    if settings.get("typed", (existing or {}).get("typed")) and "conflicts" in section.model_fields_set:
-        yield "conflicts: a typed keyspace merges concurrent writes by their type; remove this setting"
+    is_typed = bool(settings.get("typed", (existing or {}).get("typed")))
+    yield from (f"{key}: {problem}" for key, problem in section.unsupported(mode, capabilities, is_typed=is_typed))
     for key in _PERMANENT:
         if existing is not None and key in settings and settings[key] != (value := _value(existing, key)):
             yield (

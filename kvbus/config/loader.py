@@ -266,18 +266,8 @@ class _Validator:
             capabilities = mode_capabilities(section.mode)
         except ConfigError as error:
             raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
-        if rejected := capabilities.rejected_settings(section.model_fields_set):
-            problem = f"{capabilities.describe_settings(section.mode)}; remove this setting"
-            raise self._origin.error(("keyspaces", name, rejected[0]), problem)
-        if section.placement != "keys" and not capabilities.supports_placement:
-            problem = f"mode {section.mode} supports only placement keys; remove this setting"
-            raise self._origin.error(("keyspaces", name, "placement"), problem)
-        if section.typed and not capabilities.supports_typed:
-            problem = f"mode {section.mode} has no typed keyspaces; remove this setting"
-            raise self._origin.error(("keyspaces", name, "typed"), problem)
-        if section.typed and "conflicts" in section.model_fields_set:
-            problem = "a typed keyspace merges concurrent writes by their type; remove this setting"
-            raise self._origin.error(("keyspaces", name, "conflicts"), problem)
+        for key, problem in section.unsupported(section.mode, capabilities, is_typed=section.typed):
+            raise self._origin.error(("keyspaces", name, key), problem)
         for other in earlier.values() if capabilities.uses_raft_groups else ():
             if other.mode != section.mode and mode_capabilities(other.mode).uses_raft_groups:
                 problem = f"a cluster can have only one mode with Raft groups; use mode {other.mode}"

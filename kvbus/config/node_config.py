@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from hashlib import sha256
 from itertools import islice, product
 
@@ -162,7 +162,7 @@ class NodeConfig:
     def effective(self) -> dict[str, object]:
         """Return the configuration in the file's own sections and keys, defaults filled in."""
         me = next(member for member in self.members if member.name == self.name)
-        listen, limits = self.listen, self.limits
+        limits = self.limits
         host = me.client.removeprefix("tcp://").rpartition(":")[0].strip("[]")
         return {
             "node": {
@@ -170,9 +170,7 @@ class NodeConfig:
                 **({"host": host} if self.join else {}),
                 **({"client_domain": self.client_domain} if self.client_domain else {}),
             },
-            "listen": {
-                "client": listen.client, "peer": listen.peer, "gossip": listen.gossip, "http": listen.http,
-            },
+            "listen": asdict(self.listen),
             "cluster": {
                 "name": self.cluster,
                 "partitions": self.partitions,

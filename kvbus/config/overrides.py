@@ -107,11 +107,9 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
         for key in (*mode_capabilities(keyspace.mode).settings, "value_bytes"):
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
             advice = f"run kvbus keyspace set {name} --{key.replace('_', '-')} {value}"
-            if is_current and key != "value_bytes" and _was_reset(keyspace, stored[name], key):
+            if was_reset := is_current and key != "value_bytes" and _was_reset(keyspace, stored[name], key):
                 advice = f"a switch of modes resets this setting; {advice}"
-                yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice, was_reset=True)
-            else:
-                yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice)
+            yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice, was_reset)
 
 
 def _was_reset(in_file: Keyspace, stored: Keyspace, key: str) -> bool:

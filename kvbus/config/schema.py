@@ -10,13 +10,14 @@ invalid value, and would add 0.3 s to every start. Source: docs/reference/config
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, cast, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, ByteSize, ConfigDict, Discriminator, Field, Tag, ValidationError
 
+from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
@@ -108,6 +109,17 @@ class KeyspaceSection(Section):
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"
     conflicts: Literal["siblings", "newest"] = "siblings"
+
+    def unsupported(self, mode: str, capabilities: Capabilities, *, is_typed: bool) -> Iterator[tuple[str, str]]:
+        """Yield each key that a keyspace of ``mode`` cannot have, with the reason and the fix."""
+        for key in capabilities.rejected_settings(self.model_fields_set):
+            yield key, f"{capabilities.describe_settings(mode)}; remove this setting"
+        if self.placement != "keys" and not capabilities.supports_placement:
+            yield "placement", f"mode {mode} supports only placement keys; remove this setting"
+        if self.typed and not capabilities.supports_typed:
+            yield "typed", f"mode {mode} has no typed keyspaces; remove this setting"
+        if is_typed and "conflicts" in self.model_fields_set:
+            yield "conflicts", "a typed keyspace merges concurrent writes by their type; remove this setting"
 
 
 class DurabilitySection(Section):
