@@ -10,8 +10,7 @@ from typing import NamedTuple, cast
 from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.connection import Target, connected, is_refused, key_for, listens
 from kvbus.client.api.member_id import MemberId
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, ConfigError
 from kvbus.local.folder import ClusterFolder
 
 _DEADLINE_MS = 2000
@@ -41,14 +40,18 @@ class NodeResult(NamedTuple):
         return self.error is not None and self.error.code in _NO_RESPONSE_CODES
 
 
-def members(cluster: ClusterOptions) -> dict[str, Target]:
+def members(cluster: ClusterOptions, only: str | None = None) -> dict[str, Target]:
     """Return all members by name, including stopped ones, as reported by the first node that responds.
 
     Raises:
+        ConfigError: ``only``, which restricts the result to one member, is not the name of a member.
         Unreachable: No node responds.
     """
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
-        return {node.name: connection.target(node) for node in connection.members}
+    with connected(cluster) as connection:
+        targets = {node.name: connection.target(node) for node in connection.members}
+    if only is not None and only not in targets:
+        raise ConfigError(f"there is no node {only!r}; there are: {', '.join(targets)}")
+    return targets if only is None else {only: targets[only]}
 
 
 def current_and_former_members(cluster: ClusterOptions) -> dict[str, Target]:

@@ -327,7 +327,9 @@ def _name(nodes: Sequence[NodeView], server: int) -> str:
 
 
 @contextmanager
-def connected(cluster: ClusterOptions, keyspace: str, routing: Routing = "direct") -> Generator[ClusterConnection]:
+def connected(
+    cluster: ClusterOptions, keyspace: str = DEFAULT_KEYSPACE, routing: Routing = "direct"
+) -> Generator[ClusterConnection]:
     """Connect to the first address that responds. With ``direct`` routing, that node coordinates all requests.
 
     Raises:

@@ -62,6 +62,14 @@ def print_json(value: object) -> None:
     typer.echo(escape_json_controls(json.dumps(value, ensure_ascii=False)))
 
 
+def print_result(output: Output, value: object, text: str) -> None:
+    """Print a command's result, either as the JSON object ``value`` or as the line ``text``."""
+    if output is Output.JSON:
+        print_json(value)
+    else:
+        say(text)
+
+
 def size_text(size_bytes: int) -> str:
     """Return a size for display."""
     from rich.filesize import decimal

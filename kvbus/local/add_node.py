@@ -42,7 +42,7 @@ def add_node_and_wait(cluster_folder: ClusterFolder, name: str | None) -> LocalN
         nodes = cluster_folder.nodes()
         started = _launch_new_node(cluster_folder, nodes, name)
     try:
-        wait_until_ready([started], [], lambda done, total: None)
+        wait_until_ready([started], [])
     except BaseException:
         # A node that has become a member keeps running, because the other members rely on it.
         if newest_document([started.node]) is None:
@@ -114,8 +114,8 @@ def _plan_new_node(
 ) -> LocalNode:
     """Plan a new node with a higher number than all others, so that it reuses no former member's name or ports."""
     taken = {each.name for each in cluster_folder.folder.iterdir()} if cluster_folder.folder.is_dir() else set[str]()
-    first_port = min(_port(node) for node in nodes)
-    number = 1 + max((_port(node) - first_port) // PORTS_PER_NODE for node in nodes)
+    first_port = min(node.port() for node in nodes)
+    number = 1 + max((node.port() - first_port) // PORTS_PER_NODE for node in nodes)
     while f"n{number + 1}" in taken or f"n{number + 1}" in used_names:
         number += 1
     node = planned_node(cluster_folder.folder, number, first_port)
@@ -125,10 +125,6 @@ def _plan_new_node(
         raise ConfigError(f"{cluster_folder.folder / name} already exists; choose another name, or delete it")
     folder = cluster_folder.folder.absolute() / name
     return replace(node, name=name, config=str(folder / "config.toml"), data_dir=str(folder / "data"))
-
-
-def _port(node: LocalNode) -> int:
-    return int(node.client.rpartition(":")[2])
 
 
 def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Iterable[LocalNode]) -> NodeConfig:

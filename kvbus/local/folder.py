@@ -55,6 +55,10 @@ class LocalNode:
         """The node's log file."""
         return self.folder / "log"
 
+    def port(self, purpose: str = "client") -> int:
+        """Return the port for ``purpose``, which is one of ``PORT_NAMES``."""
+        return int(getattr(self, purpose).rpartition(":")[2])
+
     def member_id(self) -> MemberId:
         """Return the node's identity from its data directory, or only its name if the identity cannot be read."""
         try:

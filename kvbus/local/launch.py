@@ -80,7 +80,9 @@ def start_stopped(cluster_folder: ClusterFolder, name: str) -> StartedNode | Non
 
 
 def wait_until_ready(
-    started: Sequence[StartedNode], others: Sequence[LocalNode], progress: Callable[[int, int], None]
+    started: Sequence[StartedNode],
+    others: Sequence[LocalNode],
+    progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> None:
     """Wait until every node in ``started`` and ``others`` is serving and is connected to all the others.
 
@@ -134,7 +136,7 @@ def _wait_for_voters(nodes: Sequence[LocalNode]) -> None:
 
 
 def _is_about_to_vote(response: Mapping[str, object]) -> bool:
-    links = list(cast("Mapping[str, object]", response.get("members", {})).values())
+    links = list(link_states(response).values())
     can_catch_up = 2 * links.count("up") > len(links)
     return bool(response.get("learner_of")) or (can_catch_up and is_catching_up(response))
 
@@ -144,12 +146,15 @@ def is_catching_up(response: Mapping[str, object]) -> bool:
     return "catching_up" in _reasons(response)
 
 
-def _is_ready(response: Mapping[str, object], names: Sequence[str]) -> bool:
+def link_states(response: Mapping[str, object]) -> Mapping[str, str]:
+    """Return the state of the link to each member in a ``/readyz`` response: ``up``, ``silent`` or ``down``."""
     members = response.get("members")
-    if not (response.get("ready") or _serves_while_waiting(response)) or not isinstance(members, dict):
-        return False
-    states = cast("Mapping[str, object]", members)
-    return all(states.get(name) == "up" for name in names)
+    return cast("Mapping[str, str]", members) if isinstance(members, dict) else {}
+
+
+def _is_ready(response: Mapping[str, object], names: Sequence[str]) -> bool:
+    is_serving = bool(response.get("ready")) or _serves_while_waiting(response)
+    return is_serving and all(link_states(response).get(name) == "up" for name in names)
 
 
 def _is_refused(response: Mapping[str, object]) -> bool:

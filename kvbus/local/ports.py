@@ -25,8 +25,7 @@ def check_ports(nodes: Sequence[LocalNode]) -> None:
     """
     for node in nodes:
         for purpose in PORT_NAMES:
-            port = int(str(getattr(node, purpose)).rpartition(":")[2])
-            if not _can_be_bound(port):
+            if not _can_be_bound(port := node.port(purpose)):
                 raise ConfigError(
                     f"port {port} ({node.name}'s {purpose} port) is in use by another process; "
                     f"choose others with --base-port, such as {free_base_port(len(nodes))}"

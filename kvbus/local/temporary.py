@@ -73,7 +73,7 @@ class TemporaryCluster:
             self._watchdog = Watchdog(self.folder)
             self._write_configs()
             started = [self._launch(name) for name in self.nodes]
-            wait_until_ready(started, [], _ignore)
+            wait_until_ready(started, [])
             self.apply_dc_delay()
         except BaseException:
             self.close()
@@ -102,7 +102,7 @@ class TemporaryCluster:
             StartError: The node exited, or the wait timed out.
         """
         others = [node for node in self.nodes.values() if node.name != name and node.is_running()]
-        wait_until_ready([self._launch(name)], others, _ignore)
+        wait_until_ready([self._launch(name)], others)
 
     def launch(self, name: str) -> None:
         """Start a stopped node without waiting for it.
@@ -136,7 +136,7 @@ class TemporaryCluster:
         self._created_nodes += 1
         (member,) = write_joining_config(node, running, self.nodes.values()).members
         self.nodes[node.name] = node
-        wait_until_ready([self._launch(node.name)], running, _ignore)
+        wait_until_ready([self._launch(node.name)], running)
         if self.dcs:
             self.dcs[node.name] = member.dc
             self.apply_dc_delay()
@@ -261,7 +261,3 @@ class TemporaryCluster:
         self.nodes[name] = replace(started.node, pid=started.process.pid)
         self.watch(started.process.pid, started.node.config)
         return started
-
-
-def _ignore(done: int, total: int) -> None:
-    """Ignore progress reports. Start-up takes only about a second."""

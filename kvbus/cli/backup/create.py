@@ -16,7 +16,6 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError
 
 if TYPE_CHECKING:
@@ -85,7 +84,7 @@ def backup(
             node=node or "",
         )
         with (
-            connected(cluster, DEFAULT_KEYSPACE, "topology") as connection,
+            connected(cluster, routing="topology") as connection,
             waiting("backup", "partitions") as progress,
         ):
             manifest, existing = asyncio.run(_back_up(connection, repository, options, progress))

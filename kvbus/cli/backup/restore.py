@@ -17,7 +17,6 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -90,7 +89,7 @@ def restore(
     with report_errors(output):
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
-        with connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(cluster, routing="topology") as connection:
             manifest, counts = asyncio.run(_restore(connection, repository, name, selection, at=at))
     name = manifest.name
     if output is Output.JSON:

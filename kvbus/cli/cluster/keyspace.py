@@ -14,9 +14,9 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
+from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say
 from kvbus.core.capabilities import BUILT_IN, match_mode
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
+from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
 app = typer.Typer(help="Add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
@@ -143,7 +143,7 @@ def change(
 
     mode, given = match_mode(mode, BUILT_IN), {key: value for key, value in settings.items() if value is not None}
     switched = None
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
+    with report_errors(output), connected(cluster, routing="topology") as connection:
         _require_accepted(connection)
         if has_mode := connection.keyspaces.get(name, {}).get("mode") == mode:
             if given and not preview:
@@ -195,7 +195,7 @@ def apply_file(
             raise ConfigError(f"{file} does not exist; name a configuration file")
         if not (wanted := read_keyspaces(file)):
             raise ConfigError(f"{file} defines no keyspace; add a section such as [keyspaces.default]")
-        with connected(cluster, DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(cluster, routing="topology") as connection:
             _require_accepted(connection)
             steps = apply.plan(connection, wanted)
             apply.show_plan(connection, steps, show, keeps_newest=keeps_newest)
@@ -223,7 +223,7 @@ def drop(
 
     Afterwards, you can add a new keyspace of the same name, in either mode.
     """
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster) as connection:
         _require_accepted(connection)
         if name not in connection.keyspaces:
             raise BadRequest(f"there is no keyspace {name}; there are: {', '.join(connection.keyspaces)}")
@@ -231,10 +231,8 @@ def drop(
             _confirm_drop(name, str(connection.hello["cluster"]))
         fields = {"name": name, "generation": connection.keyspaces[name].get("generation", 0)}
         connection.client.admin("drop_keyspace", fields, deadline_ms=_DEADLINE_MS)
-    if output is Output.JSON:
-        print_json({"keyspace": name})
-    else:
-        say(f"dropped keyspace {name}; each node frees its disk space in the background, once it can write to its disk")
+    text = f"dropped keyspace {name}; each node frees its disk space in the background, once it can write to its disk"
+    print_result(output, {"keyspace": name}, text)
 
 
 def _confirm_drop(name: str, cluster: str) -> None:
@@ -252,24 +250,17 @@ def _quorum(text: str | None) -> int | str | None:
 def _request_change(
     name: str, settings: Mapping[str, object], cluster: ClusterOptions, output: Output, *, is_new: bool
 ) -> None:
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster) as connection:
         _require_accepted(connection)
-        keyspaces = connection.hello["keyspaces"]
-        exists = isinstance(keyspaces, dict) and name in keyspaces
+        exists = name in connection.keyspaces
         if is_new and exists:
             raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
         if not is_new and not exists:
             raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
         fields = {"name": name, **{key: value for key, value in settings.items() if value is not None}}
         connection.client.admin("keyspace", fields, deadline_ms=_DEADLINE_MS)
-    if output is Output.JSON:
-        print_json({"keyspace": name})
-    else:
-        say(
-            f"added keyspace {name}; use it with --ks {name}"
-            if is_new
-            else f"updated keyspace {name}; see kvbus status"
-        )
+    text = f"added keyspace {name}; use it with --ks {name}" if is_new else f"updated keyspace {name}; see kvbus status"
+    print_result(output, {"keyspace": name}, text)
 
 
 def _require_accepted(connection: ClusterConnection) -> None:

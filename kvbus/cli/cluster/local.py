@@ -16,7 +16,6 @@ from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, KvbusError
 from kvbus.local.folder import PORTS_PER_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
@@ -149,7 +148,7 @@ def _apply_keyspaces(
     from kvbus.local.config_files import write_switched
 
     try:
-        with connected(ClusterOptions(cluster_folder.folder), DEFAULT_KEYSPACE, "topology") as connection:
+        with connected(ClusterOptions(cluster_folder.folder), routing="topology") as connection:
             steps = apply.plan(connection, wanted, keeps_omitted=True)
             if steps and not may_apply:
                 names = ", ".join(dict.fromkeys(step.keyspace for step in steps))
@@ -269,7 +268,7 @@ def _prepare_nodes(
             f"{cluster_folder.folder} holds the data of {len(before)} nodes, not {nodes}; omit --nodes, "
             f"and once it is running add nodes with: kvbus cluster add --dir {shell_word(cluster_folder.folder)}"
         )
-    if document is not None and base_port not in (None, _base_port(before[0])):
+    if document is not None and base_port not in (None, before[0].port()):
         raise ConfigError(
             f"nodes have joined or left the cluster in {cluster_folder.folder}, so its addresses are fixed; "
             "omit --base-port"
@@ -323,10 +322,6 @@ def _warn_of_ephemeral_ports(ports: range) -> None:
         )
 
 
-def _base_port(first: LocalNode) -> int:
-    return int(first.client.rpartition(":")[2])
-
-
 @app.command()
 def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Stop all nodes gracefully and keep their data."""
@@ -359,7 +354,6 @@ def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 def start(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Start one stopped node and wait until it is ready."""
     from kvbus.local.launch import is_catching_up, readiness, start_stopped, wait_until_ready
-    from kvbus.local.membership import departed, newest_document
 
     with report_errors(output):
         cluster_folder = ClusterFolder(folder)

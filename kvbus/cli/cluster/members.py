@@ -15,16 +15,25 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.cluster.disk_room import shortages
-from kvbus.cli.cluster.local import FolderOption, print_node_result
+from kvbus.cli.cluster.local import FolderOption, NameArgument, print_node_result
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import ClusterConnection, connected, moving_replicas
+from kvbus.cli.connection import ClusterConnection, Progress, connected, moving_replicas
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, Output, print_json, print_stderr, report_errors, say, waiting
+from kvbus.cli.output import (
+    EXIT_ERROR,
+    EXIT_INTERRUPTED,
+    Output,
+    print_json,
+    print_result,
+    print_stderr,
+    report_errors,
+    say,
+    waiting,
+)
 from kvbus.cli.status.ring import move_lines, moves
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.config.data_centres import critical_dcs
 from kvbus.core.capabilities import keyspace_capabilities
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError, ConfigError, ReadOnly, Unsupported
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.rejections import predates_name_lists
@@ -41,7 +50,6 @@ TimeoutOption = Annotated[
 PreviewOption = Annotated[
     bool, typer.Option("--preview", help="Show which replicas would move, without changing anything.")
 ]
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
 
 
 def add(
@@ -150,7 +158,7 @@ def _inflected(name: str, singular: str, plural: str) -> str:
 
 def _nodes_of_rack(cluster: ClusterOptions, rack: str) -> list[str]:
     """Return the names of a rack's members, or of its former members if all of them have left."""
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster) as connection:
         members = connection.members
         current = {node.name for node in members}
         former = [node for node in connection.nodes if node.name not in current]
@@ -165,7 +173,7 @@ def _nodes_of_rack(cluster: ClusterOptions, rack: str) -> list[str]:
 
 def _warn_of_shared_racks(cluster: ClusterOptions, leaving: Collection[str]) -> None:
     """Warn if the nodes ``leaving`` empty a rack, and fewer racks than replicas remain in its data centre."""
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster) as connection:
         nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
         staying = [each for each in connection.members if not (each.name in leaving or each.is_leaving)]
     for dc, count in Counter(nodes[node].dc for node in owners[0]).items():
@@ -176,15 +184,10 @@ def _warn_of_shared_racks(cluster: ClusterOptions, leaving: Collection[str]) -> 
 
 
 def _cancel_leave(name: str, preview: bool, timeout: float, cluster: ClusterOptions, output: Output) -> None:
-    if not _request_change(cluster, "leave", {"name": name, "cancel": True}, preview, output):
-        return
-    result = f"{name} {_inflected(name, 'stays a member', 'stay members')}"
-    with _report_on_interrupt(f"{result}, and rebalancing continues"):
-        moved = _wait_for_rebalancing(cluster, timeout)
-    if output is Output.JSON:
-        print_json({"name": name, "gone": False, "moved": moved})
-    else:
-        say(result + ("" if moved else f"; rebalancing continues; {_SEE}"))
+    if _request_change(cluster, "leave", {"name": name, "cancel": True}, preview, output):
+        result = f"{name} {_inflected(name, 'stays a member', 'stay members')}"
+        moved, text = _await_result(cluster, timeout, result)
+        print_result(output, {"name": name, "gone": False, "moved": moved}, text)
 
 
 def weight(
@@ -199,14 +202,9 @@ def weight(
 ) -> None:
     """Set a node's weight, which determines its share of the data."""
     with report_errors(output):
-        if not _request_change(cluster, "weigh", {"name": name, "weight": share}, preview, output):
-            return
-        with _report_on_interrupt(f"{name} has weight {share:g}, and rebalancing continues"):
-            moved = _wait_for_rebalancing(cluster, timeout)
-        if output is Output.JSON:
-            print_json({"name": name, "weight": share, "done": moved})
-        else:
-            say(f"{name} has weight {share:g}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
+        if _request_change(cluster, "weigh", {"name": name, "weight": share}, preview, output):
+            moved, text = _await_result(cluster, timeout, f"{name} has weight {share:g}")
+            print_result(output, {"name": name, "weight": share, "done": moved}, text)
 
 
 def replicas(
@@ -226,17 +224,12 @@ def replicas(
     with report_errors(output):
         replication = _parse_replicas(count)
         is_requested = _request_change(cluster, "replicas", {"replicas": replication}, preview, output)
-        with connected(cluster, DEFAULT_KEYSPACE) as connection:
+        with connected(cluster) as connection:
             for warning in _replicas_warnings(connection, replication):
                 print_stderr(warning)
-        if not is_requested:
-            return
-        with _report_on_interrupt(f"the replication factor is {count}, and rebalancing continues"):
-            moved = _wait_for_rebalancing(cluster, timeout)
-        if output is Output.JSON:
-            print_json({"replicas": replication, "done": moved})
-        else:
-            say(f"the replication factor is {count}" + ("" if moved else f"; rebalancing continues; {_SEE}"))
+        if is_requested:
+            moved, text = _await_result(cluster, timeout, f"the replication factor is {count}")
+            print_result(output, {"replicas": replication, "done": moved}, text)
 
 
 def _parse_replicas(text: str) -> int | dict[str, int]:
@@ -274,15 +267,22 @@ def _replicas_warnings(connection: ClusterConnection, replication: int | Mapping
 
 
 def _has_left(cluster: ClusterOptions, name: str) -> bool:
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster) as connection:
         return set(name.split(",")) <= {node.name for node in connection.nodes} - {
             node.name for node in connection.members
         }
 
 
 def _unavailable_members(cluster: ClusterOptions) -> list[str]:
-    with connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with connected(cluster) as connection:
         return [node.name for node in connection.members if node.status != "up" and not node.is_witness]
+
+
+def _await_result(cluster: ClusterOptions, timeout: float, result: str) -> tuple[bool, str]:
+    """Wait for rebalancing. Return whether it has finished, and the line that reports ``result``."""
+    with _report_on_interrupt(f"{result}, and rebalancing continues"):
+        moved = _wait_for_rebalancing(cluster, timeout)
+    return moved, result if moved else f"{result}; rebalancing continues; {_SEE}"
 
 
 @contextmanager
@@ -306,7 +306,7 @@ def _request_change(
 
     With ``preview``, only print the change's effects and return None.
     """
-    with connected(cluster, DEFAULT_KEYSPACE) as connection, _advice_for_lists(operation, fields):
+    with connected(cluster) as connection, _advice_for_lists(operation, fields):
         # A force-removal and a cancellation are remedies, so a lack of space must not block them.
         if not (fields.get("lost") or fields.get("cancel")):
             plan = connection.client.admin(operation, {**fields, "preview": True}, deadline_ms=_DEADLINE_MS)
@@ -352,8 +352,7 @@ def _print_preview(connection: ClusterConnection, reply: Mapping[str, object], o
     if output is Output.JSON:
         print_json({"moves": [{"from": source, "to": target, "replicas": n} for (source, target), n in counts.items()]})
         return
-    owners = cast("Sequence[Sequence[int]]", connection.topology["owners"])
-    total = sum(map(len, owners))
+    total = Progress.of(connection.topology).replicas
     say(f"{sum(counts.values())} of {total} replicas would move:" if counts else "nothing would move")
     for line in move_lines(counts):
         say(line)
@@ -372,7 +371,7 @@ def _wait_for_rebalancing(
     with waiting("moving", "replicas") as progress:
         while True:
             try:
-                with connected(cluster, DEFAULT_KEYSPACE) as connection:
+                with connected(cluster) as connection:
                     remaining = len(moving_replicas(connection.topology))
                     members = {node.name: node.is_leaving for node in connection.members if node.name in leaving}
                     epoch = cast("int", connection.topology["epoch"])

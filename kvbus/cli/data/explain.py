@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
-from kvbus.cli.output import say
-
 _BAR = 32
 _MERGES = {
     "one answer": "one answer, nothing to merge",
@@ -19,12 +17,6 @@ _MERGES = {
 
 _BLOOMS = {"no": "definitely absent", "maybe": "possibly present"}
 _NOT_REPORTED = "not reported by the node's engine"
-
-
-def draw(explain: Mapping[str, object]) -> None:
-    """Print the steps of the request in order."""
-    for line in explain_lines(explain):
-        say(line)
 
 
 def explain_lines(explain: Mapping[str, object]) -> list[str]:

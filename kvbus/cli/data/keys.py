@@ -416,9 +416,9 @@ def _print_values(connection: ClusterConnection, key: str, reply: GetReply, debu
         say(f"  {resolving_put}")
     _print_reply_details(connection, reply, debug, "answered")
     if reply.explain is not None:
-        from kvbus.cli.data.explain import draw
+        from kvbus.cli.data.explain import explain_lines
 
-        draw(reply.explain)
+        say("\n".join(explain_lines(reply.explain)))
 
 
 def _print_reply_details(connection: ClusterConnection, reply: PutReply | GetReply, debug: bool, action: str) -> None:

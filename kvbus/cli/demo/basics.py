@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from time import perf_counter
 from typing import cast
@@ -15,7 +15,7 @@ from rich.table import Table
 from kvbus.cli.data.keys import clock_text
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
 from kvbus.cli.demo.dataset import records
-from kvbus.cli.demo.results import DemoFailed, Measurement, check
+from kvbus.cli.demo.results import DemoFailed, Measurement, check, timed
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
@@ -95,8 +95,8 @@ def kill_node(cluster: TemporaryCluster, console: Console, availability: Availab
         times: list[float] = []
         for number in range(_WHILE_DEAD // 2):
             key = f"while-dead-{number}".encode()
-            times.append(_timed(partial(client.put, key, b"written with two nodes")))
-            times.append(_timed(partial(client.get, key)))
+            times.append(timed(partial(client.put, key, b"written with two nodes")))
+            times.append(timed(partial(client.get, key)))
         refusal = _refusal(client)
     times.sort()
     p99_ms = times[len(times) * 99 // 100] * 1000
@@ -113,9 +113,7 @@ def kill_node(cluster: TemporaryCluster, console: Console, availability: Availab
 def restart_node(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
     console.print("[bold]4  Restart n3[/]  from its commit log")
-    started_at = perf_counter()
-    cluster.start("n3")
-    restart_seconds = perf_counter() - started_at
+    restart_seconds = timed(partial(cluster.start, "n3"))
     sample = list(records())[::34]
     with cluster.client("n3") as client:
         keys = cast("int", client.stats()["engine_keys"])
@@ -162,12 +160,6 @@ def _refusal(client: Client) -> str:
         check(error.code == "no_quorum" and error.definite, "w=3 is rejected with a definite error")
         return f"{error.code}, {error.details['alive']} of {error.details['required']} alive, nothing was applied"
     raise DemoFailed("demo check failed: a put with w=3 is rejected while a replica is down")
-
-
-def _timed(action: Callable[[], object]) -> float:
-    started_at = perf_counter()
-    action()
-    return perf_counter() - started_at
 
 
 def _clock(cluster: TemporaryCluster, context: bytes | None) -> str:

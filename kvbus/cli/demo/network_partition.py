@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
-from time import monotonic, perf_counter, sleep
-from typing import cast
+from time import perf_counter
 
 from rich.console import Console
 from rich.padding import Padding
@@ -14,16 +13,15 @@ from rich.table import Table
 
 from kvbus.cli.demo import cart
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable, describe_outcome
-from kvbus.cli.demo.results import DemoFailed, Measurement, check
+from kvbus.cli.demo.results import Measurement, check, check_within, timed
 from kvbus.client import Client
 from kvbus.core.faults.partition_spec import parse_partition
-from kvbus.local.launch import readiness
+from kvbus.local.launch import link_states, readiness
 from kvbus.local.temporary import TemporaryCluster
 
 SIDES = "n1 | n2,n3"
 _KEY = b"cart-in-a-cut"
 _TIMEOUT_SECONDS = 15.0
-_POLL_SECONDS = 0.02
 
 
 def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityTable) -> list[Measurement]:
@@ -41,7 +39,7 @@ def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityT
             {mode: clients.enter_context(cluster.client(node, keyspace=name)) for mode, name in KEYSPACES.items()}
             for node in ("n1", "n2")
         )
-        first = _timed(lambda: minority["AP"].put(_KEY, b"beer"))
+        first = timed(lambda: minority["AP"].put(_KEY, b"beer"))
         wait_for_links(cluster, "down")
         noticed = perf_counter() - started_at
         _probe_both_sides(console, minority, majority, availability)
@@ -50,7 +48,7 @@ def run(cluster: TemporaryCluster, console: Console, availability: AvailabilityT
         cluster.heal()
         wait_for_links(cluster, "up")
         healed = perf_counter() - started_at
-        _wait_for_convergence(cluster)
+        check_within(_TIMEOUT_SECONDS, partial(_has_converged, cluster), "all replicas converge")
         equal = perf_counter() - started_at
         siblings = minority["AP"].get(_KEY, r=1)
         check(sorted(siblings.values) == [b"crisps", b"wine"], "each node has both sides' writes")
@@ -110,37 +108,17 @@ def _spent(started_at: float) -> str:
 
 def wait_for_links(cluster: TemporaryCluster, state: str) -> None:
     """Wait until the links between n1 and the other nodes are in ``state`` in both directions."""
-    deadline = monotonic() + _TIMEOUT_SECONDS
-    while not all(
-        _link_state(cluster, *pair) == state for pair in (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))
-    ):
-        if monotonic() > deadline:
-            raise DemoFailed(
-                f"demo check failed: the links between {SIDES} are {state} within {_TIMEOUT_SECONDS:.0f} s"
-            )
-        sleep(_POLL_SECONDS)
+    links = (("n1", "n2"), ("n1", "n3"), ("n2", "n1"), ("n3", "n1"))
+
+    def are_in_state() -> bool:
+        return all(link_states(readiness(cluster.nodes[node].http)).get(other) == state for node, other in links)
+
+    check_within(_TIMEOUT_SECONDS, are_in_state, f"the links between {SIDES} are {state}")
 
 
-def _wait_for_convergence(cluster: TemporaryCluster) -> None:
-    deadline = monotonic() + _TIMEOUT_SECONDS
-    while True:
-        digests: list[object] = []
-        for name in cluster.nodes:
-            with cluster.client(name) as client:
-                digests.append(client.admin("digests")["digests"])
-        if all(each == digests[0] for each in digests):
-            return
-        if monotonic() > deadline:
-            raise DemoFailed(f"demo check failed: all replicas converge within {_TIMEOUT_SECONDS:.0f} s")
-        sleep(_POLL_SECONDS)
-
-
-def _link_state(cluster: TemporaryCluster, node: str, other: str) -> object:
-    members = readiness(cluster.nodes[node].http).get("members")
-    return cast("Mapping[str, object]", members).get(other) if isinstance(members, dict) else None
-
-
-def _timed(request: Callable[[], object]) -> float:
-    started_at = perf_counter()
-    request()
-    return perf_counter() - started_at
+def _has_converged(cluster: TemporaryCluster) -> bool:
+    digests: list[object] = []
+    for name in cluster.nodes:
+        with cluster.client(name) as client:
+            digests.append(client.admin("digests")["digests"])
+    return all(each == digests[0] for each in digests)

@@ -10,7 +10,7 @@ from kvbus.autoscale.controller import Controller
 from kvbus.autoscale.policy import Rules
 from kvbus.autoscale.providers.local import LocalProvider
 from kvbus.autoscale.view import ClusterMonitor, View
-from kvbus.cli.demo.results import DemoFailed, Measurement, check
+from kvbus.cli.demo.results import Measurement, check
 from kvbus.cli.demo.traffic import Traffic
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.temporary import TemporaryCluster
@@ -104,6 +104,5 @@ def _run_until(nodes: int, controller: Controller, traffic: Traffic) -> None:
             and not (controller.last.change or controller.last.unavailable)
         ):
             return
-        if monotonic() > deadline:
-            raise DemoFailed(f"demo check failed: {nodes} nodes within {_TIMEOUT_SECONDS:.0f} s; {decision.reason}")
+        check(monotonic() <= deadline, f"{nodes} nodes within {_TIMEOUT_SECONDS:.0f} s; {decision.reason}")
         sleep(1)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from time import monotonic, perf_counter, sleep
+from time import perf_counter
 from typing import cast
 
 from rich.console import Console
 
-from kvbus.cli.demo.results import DemoFailed, Measurement, check
+from kvbus.cli.demo.results import DemoFailed, Measurement, check, check_within
 from kvbus.cli.status.survey import NodeReport
 from kvbus.client import Client
 from kvbus.errors import ClientError
@@ -16,7 +16,6 @@ from kvbus.local.temporary import TemporaryCluster
 
 _KEY = b"cart"
 _TIMEOUT_SECONDS = 20.0
-_POLL_SECONDS = 0.05
 
 
 def run(console: Console) -> list[Measurement]:
@@ -43,7 +42,9 @@ def run(console: Console) -> list[Measurement]:
             started_at = perf_counter()
             for owner in owners:
                 cluster.launch(owner)
-            _wait_until_handed_over([first, second])
+            check_within(
+                _TIMEOUT_SECONDS, lambda: all(map(_has_handed_off, (first, second))), "hinted handoff finishes"
+            )
             handed_over = perf_counter() - started_at
             for owner in owners:
                 with cluster.client(owner) as client:
@@ -61,9 +62,5 @@ def _refusal(client: Client) -> str:
     raise DemoFailed("demo check failed: a read is rejected when no replica is reachable")
 
 
-def _wait_until_handed_over(clients: Sequence[Client]) -> None:
-    deadline = monotonic() + _TIMEOUT_SECONDS
-    while any(NodeReport(stats=cast("dict[str, int]", each.stats())).holds_replicas_of_others for each in clients):
-        if monotonic() > deadline:
-            raise DemoFailed(f"demo check failed: hinted handoff finishes within {_TIMEOUT_SECONDS:.0f} s")
-        sleep(_POLL_SECONDS)
+def _has_handed_off(client: Client) -> bool:
+    return not NodeReport(stats=cast("dict[str, int]", client.stats())).holds_replicas_of_others

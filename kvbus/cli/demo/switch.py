@@ -14,7 +14,6 @@ from kvbus.cli.demo.network_partition import SIDES, wait_for_links
 from kvbus.cli.demo.results import Measurement, check
 from kvbus.client import Client
 from kvbus.core.faults.partition_spec import parse_partition
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.local.temporary import TemporaryCluster
 
 KEYSPACE = "seats"
@@ -28,7 +27,7 @@ def run(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
         before = _put_on_minority_side(cluster, client, b"12A")
         check(before == "ok, degraded", "the minority side accepts a write in an AP keyspace")
         console.print(f"   before, during {SIDES}:  a put on n1 is [yellow]{before}[/]")
-        with connected(ClusterOptions(connect=cluster.nodes["n1"].client), DEFAULT_KEYSPACE) as connection:
+        with connected(ClusterOptions(connect=cluster.nodes["n1"].client)) as connection:
             switched = switch_keyspace(connection, KEYSPACE, "cp", is_confirmed=True, show=lambda line: None)
         assert switched is not None
         reply = client.get(b"12A")

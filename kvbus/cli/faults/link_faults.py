@@ -11,7 +11,7 @@ from kvbus.cli.admin_requests import broadcast, failures, fault_text, members, r
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Target
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, table
+from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_result, print_stderr, report_errors, say, table
 from kvbus.core.faults.link_rules import MAX_HANG_MS, MAX_MS, Rule
 from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.errors import ConfigError
@@ -97,14 +97,9 @@ def hang(
     The node answers no request, not even "kvbus heal". To end the fault early, run "kvbus resume" or send SIGCONT.
     """
     with report_errors(output):
-        nodes = members(cluster)
-        if name not in nodes:
-            raise ConfigError(f"no node {name!r}; there are: {', '.join(nodes)}")
-        require_accepted(broadcast({name: nodes[name]}, "hang", {"ms": seconds * 1000}))
-    if output is Output.JSON:
-        print_json({"node": name, "seconds": seconds})
-    else:
-        say(f"{name} hangs for {seconds} s; kvbus resume {name} or SIGCONT ends the fault early")
+        require_accepted(broadcast(members(cluster, only=name), "hang", {"ms": seconds * 1000}))
+    text = f"{name} hangs for {seconds} s; kvbus resume {name} or SIGCONT ends the fault early"
+    print_result(output, {"node": name, "seconds": seconds}, text)
 
 
 @app.command("list")

@@ -18,7 +18,6 @@ from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, repor
 from kvbus.cli.status.findings import disk_warnings, findings, names, restart_warnings
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 
 
@@ -35,7 +34,7 @@ def check(
     member is restarted repeatedly, replicas of a partition share a host, or the cluster has outgrown its Raft groups. A
     warning is not a failure.
     """
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)
         problems = findings(survey)
     if output is Output.JSON:

@@ -16,18 +16,17 @@ from kvbus.cli.options import (
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
 from kvbus.cli.status.findings import (
     STYLES,
+    clock_warnings,
     disk_warnings,
     findings,
     member_state,
     names,
     replica_set,
     restart_warnings,
-    wrong_clocks,
 )
 from kvbus.cli.status.guarantees import guarantees, known_settings
-from kvbus.cli.status.survey import NodeReport, Survey, skewed_clocks, survey_cluster
+from kvbus.cli.status.survey import NodeReport, Survey, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -47,7 +46,7 @@ def status(
     The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
     includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
     """
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)
     if output is Output.JSON:
         print_json(status_report(survey))
@@ -132,19 +131,6 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
         yield "injected faults (remove them with kvbus heal):", ""
     for line in faults:
         yield f"  {line}", ""
-
-
-def clock_warnings(survey: Survey) -> Iterator[str]:
-    """Yield a warning for each node whose clock differs from the others, unless a finding already reports it."""
-    reported = {finding.name for finding in wrong_clocks(survey)}
-    for name, seconds in skewed_clocks(survey.reports).items():
-        if name in reported:
-            continue
-        way = "ahead of" if seconds > 0 else "behind"
-        yield (
-            f"the clock of {name} is {abs(seconds):,.0f} s {way} the others: deleted keys may be kept for longer, and "
-            "values expire at the wrong time"
-        )
 
 
 def _keyspaces(survey: Survey) -> dict[str, Mapping[str, object]]:

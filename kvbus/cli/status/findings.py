@@ -81,6 +81,17 @@ def restart_warnings(survey: Survey) -> list[str]:
     ]
 
 
+def clock_warnings(survey: Survey) -> list[str]:
+    """Return a warning for each node whose clock differs from the others, unless a finding already reports it."""
+    reported = {finding.name for finding in wrong_clocks(survey)}
+    return [
+        f"the clock of {name} is {_distance(seconds)} the others: deleted keys may be kept for longer, and values "
+        "expire at the wrong time"
+        for name, seconds in skewed_clocks(survey.reports).items()
+        if name not in reported
+    ]
+
+
 def names(all_names: Sequence[str]) -> str:
     """Format names as ``n1, n2 and n3``. A long list is abbreviated."""
     shown = list(all_names[:_MAX_NAMES])

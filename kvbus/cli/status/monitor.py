@@ -7,10 +7,9 @@ from collections.abc import Mapping, Sequence
 from time import monotonic, time
 from typing import TYPE_CHECKING, Self, cast
 
-from kvbus.cli.connection import ClusterConnection, NodeView, Target, node_views
+from kvbus.cli.connection import ClusterConnection, Target, node_views
 from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, combine_reports, failed_report
-from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError, Unsupported
 
 if TYPE_CHECKING:
@@ -32,7 +31,7 @@ class Monitor:
         self.cluster = str(connection.hello["cluster"])
         self.windows: dict[str, StatsWindow] = {}
         self.accept_faults: set[str] = set()
-        self._key = connection.key
+        self._target = connection.target
         self._deadline_ms = deadline_ms
         self._newest = NodeReport(connection.hello, connection.topology, members=connection.members)
         self._reports: dict[str, NodeReport] = {}
@@ -60,9 +59,6 @@ class Monitor:
     def targets(self) -> dict[str, Target]:
         """The connection details of each member."""
         return {name: target for name, (target, _) in self._pollers.items()}
-
-    def _target(self, node: NodeView) -> Target:
-        return Target(node.client, MemberId(self.cluster, node.name, node.node_id), self._key)
 
     def _update_pollers(self) -> None:
         """Follow the members that have joined or left, or that have a new address or data directory."""

@@ -7,10 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import ClusterConnection, NodeView, connected, moving_replicas
+from kvbus.cli.connection import NodeView, connected, moving_replicas
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, console, print_json, report_errors, say, table
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 _BAR = 16
 _GAP = "   "
@@ -22,9 +21,9 @@ _EXPLAINED = ("fair share", "at most", "first owner of")
 
 def ring(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
     """Show each partition's replicas in order of preference, and the number of replicas on each node."""
-    with report_errors(output), connected(cluster, DEFAULT_KEYSPACE) as connection:
+    with report_errors(output), connected(cluster) as connection:
         nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
-        loads = _loads(connection, nodes, owners)
+        loads = _loads(nodes, owners)
         epoch = connection.topology["epoch"]
         groups = cast("Mapping[str, int]", connection.topology.get("raft_groups", {}))
         counts = moves(nodes, moving_replicas(connection.topology))
@@ -61,9 +60,7 @@ def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
     return [f"  {source or 'new replicas'} → {target}: {count}" for (source, target), count in counts.items()]
 
 
-def _loads(
-    connection: ClusterConnection, nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]
-) -> list[dict[str, object]]:
+def _loads(nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> list[dict[str, object]]:
     from kvbus.core.placement.table import LoadBound, PlacedNode, load_bounds
 
     replica_counts = Counter(index for row in owners for index in row)

@@ -17,7 +17,7 @@ from kvbus.cli.connection import Target, connected_to
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, table
 from kvbus.cli.status.survey import REPAIRED_KEYS, NodeReport
-from kvbus.errors import ClientError, ConfigError
+from kvbus.errors import ClientError
 
 Stats = Mapping[str, int]
 
@@ -140,7 +140,7 @@ def _run_job(
     fields: Mapping[str, object] = MappingProxyType({}),
 ) -> None:
     with report_errors(output):
-        nodes = _named(members(cluster), name)
+        nodes = members(cluster, only=name)
         results = broadcast(nodes, operation, fields)
         require_accepted(results)
     jobs = [
@@ -165,14 +165,6 @@ def _run_job(
         each.state == "goes on" or each.failures or each.corrupt_tables or each.unreached for each in jobs
     ):
         raise typer.Exit(EXIT_ERROR)
-
-
-def _named(nodes: Mapping[str, Target], name: str | None) -> Mapping[str, Target]:
-    if name is None:
-        return nodes
-    if name not in nodes:
-        raise ConfigError(f"there is no node {name!r}; there are: {', '.join(nodes)}")
-    return {name: nodes[name]}
 
 
 def _wait(

@@ -29,7 +29,7 @@ FILE = '[keyspaces.default]\nmode = "cp"\nvalue_bytes = 5\n[keyspaces.carts]\nty
 
 def connect_commands(monkeypatch, world):
     @contextmanager
-    def connected(options, name, routing="direct"):
+    def connected(options, name="default", routing="direct"):
         with world.client("n1") as client:
             yield connection.ClusterConnection(client, name, "sim://n1", None)
 

@@ -2,12 +2,12 @@
 
 import json
 from contextlib import nullcontext
-from types import SimpleNamespace
 
 import typer
 from typer.testing import CliRunner
 
 from kvbus.cli.cluster import keyspace
+from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.data import scan
 from tests.sim.worlds import settled_world
 
@@ -15,9 +15,9 @@ from tests.sim.worlds import settled_world
 def test_a_tagged_keyspace_is_added_and_scanned_in_reverse(monkeypatch):
     world = settled_world(1, partitions=4)
 
-    def connected(options, name):
+    def connected(options, name="default"):
         client = world.client(keyspace=name)
-        return nullcontext(SimpleNamespace(client=client, hello=client.hello()))
+        return nullcontext(ClusterConnection(client, name, "sim://n1", None))
 
     for module in (keyspace, scan):
         monkeypatch.setattr(module, "connected", connected)

@@ -20,7 +20,7 @@ def world(monkeypatch, request):
     world = settled_world(seed=1, partitions=4, keyspaces=keyspaces, **getattr(request, "param", {"nodes": 4}))
 
     @contextmanager
-    def connected(options, name):
+    def connected(options, name="default"):
         with world.client("n1") as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 

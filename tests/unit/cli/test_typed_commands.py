@@ -57,7 +57,7 @@ def cluster():
 
 def connect_commands(cluster, monkeypatch):
     @contextmanager
-    def connected(options, name, routing="direct"):
+    def connected(options, name="default", routing="direct"):
         with cluster.client("n1", keyspace=name) as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 

@@ -11,14 +11,14 @@ from typing import cast
 from kvbus.cli.faults.lab.network import LAB_VARIABLE, Network, address_of, new_network
 from kvbus.client import Client
 from kvbus.core.faults.partition_spec import LinkDirection
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import write_configs
 from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
-from kvbus.local.launch import readiness, start, wait_until_ready
+from kvbus.local.launch import link_states, readiness, start, wait_until_ready
 
 FIRST_PORT = 7400
-_KEYSPACE = "default"
 _POLL_SECONDS = 0.02
 
 
@@ -67,13 +67,12 @@ class LabCluster:
             topology = client.topology()
         members = cast("Sequence[Mapping[str, object]]", topology["nodes"])
         owners = cast("Sequence[Sequence[int]]", topology["owners"])
-        partition = partition_of(key_hash(_KEYSPACE, key), partition_shift(len(owners)))
+        partition = partition_of(key_hash(DEFAULT_KEYSPACE, key), partition_shift(len(owners)))
         return [str(members[index]["name"]) for index in owners[partition]]
 
     def state(self, direction: LinkDirection) -> str:
-        """Return the state of a link (``up``, ``silent`` or ``down``) as its sending node, ``way[0]``, reports it."""
-        members = readiness(self.node(direction[0]).http).get("members")
-        return str(cast("Mapping[str, object]", members).get(direction[1])) if isinstance(members, dict) else ""
+        """Return the state of a link (``up``, ``silent`` or ``down``) as its sending node reports it."""
+        return link_states(readiness(self.node(direction[0]).http)).get(direction[1], "")
 
     def wait_for(
         self, state: str, directions: Sequence[LinkDirection], limit_seconds: float

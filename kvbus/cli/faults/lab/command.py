@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple, cast
 import typer
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, print_json, report_errors, say
+from kvbus.cli.output import Output, print_result, report_errors
 
 # The scenario needs three nodes, so that one side of a network partition can reach a write quorum of two and the other
 # side cannot. The upper limit exists because each node is a separate process.
@@ -79,10 +79,7 @@ def cut(
         network = current_network()
         ways = parse_partition(sides, network.names)
         network.cut(ways)
-        if output is Output.JSON:
-            print_json({"cut": ways})
-        else:
-            say(f"cut: {', '.join(f'{sender} → {receiver}' for sender, receiver in ways)}")
+        print_result(output, {"cut": ways}, f"cut: {', '.join(f'{sender} → {receiver}' for sender, receiver in ways)}")
 
 
 @app.command()
@@ -95,10 +92,7 @@ def heal(output: OutputOption = Output.TABLE) -> None:
 
     with report_errors(output):
         current_network().heal()
-        if output is Output.JSON:
-            print_json({"cut": []})
-        else:
-            say("healed")
+        print_result(output, {"cut": []}, "healed")
 
 
 def _enter(options: _LabOptions, command: list[str]) -> None:

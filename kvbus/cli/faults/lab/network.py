@@ -27,7 +27,7 @@ _OUTER = "outer"
 _TABLE = "bridge kvbus_lab"
 # ARP is always allowed. Otherwise address resolution would fail after a few seconds, and a one-way network partition
 # would block both directions.
-_RULES = f"""
+BRIDGE_RULES = f"""
 table {_TABLE} {{
     set cut {{ type ifname . ifname; }}
     chain between_nodes {{
@@ -37,7 +37,6 @@ table {_TABLE} {{
     }}
 }}
 """
-BRIDGE_RULES = _RULES
 
 
 def address_of(number: int) -> str:
@@ -86,7 +85,7 @@ class Network:
         )
         for number, name in enumerate(self.names):
             self._join(name, address_of(number))
-        self._nft(_RULES)
+        self._nft(BRIDGE_RULES)
 
     def _join(self, name: str, address: str) -> None:
         """Create a node's namespace and connect it to the bridge. The bridge port is named after the node."""

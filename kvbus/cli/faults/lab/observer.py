@@ -90,8 +90,7 @@ class Observer:
             LabFailed: The result differs from ``expected``.
         """
         host = address_of(self._cluster.network.names.index(target))
-        port = int(self._cluster.node(target).client.rpartition(":")[2])
-        action = partial(probe.connects, self._cluster.network, source, host, port)
+        action = partial(probe.connects, self._cluster.network, source, host, self._cluster.node(target).port())
         self._run_probe(
             f"TCP {source} → {target}", action, expected, "connects", f"no answer in {probe.WAIT_SECONDS:.0f} s"
         )

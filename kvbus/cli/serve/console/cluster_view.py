@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 from kvbus.cli.connection import Progress, moving_replicas
-from kvbus.cli.status.command import clock_warnings, status_report
-from kvbus.cli.status.findings import findings, member_state, replica_set, restart_warnings
+from kvbus.cli.status.command import status_report
+from kvbus.cli.status.findings import clock_warnings, findings, member_state, replica_set, restart_warnings
 from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib

@@ -12,7 +12,6 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.output import Output, print_stderr, report_errors, say
 from kvbus.cli.status.monitor import Monitor
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.gateway.settings import Address
 
@@ -52,7 +51,7 @@ def ui(
                 f"--listen {address} would send the token and your data unencrypted to other machines; "
                 "use an SSH tunnel to a loopback address, or accept the risk with --insecure"
             )
-        with connected(cluster, DEFAULT_KEYSPACE) as connection:
+        with connected(cluster) as connection:
             monitor = Monitor(connection, _POLL_DEADLINE_MS)
         with listeners.listen(address, "--listen") as listener:
             run_until_signal(serve)

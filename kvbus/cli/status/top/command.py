@@ -13,7 +13,6 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import Progress, connected
 from kvbus.cli.output import Output, console, report_errors
 from kvbus.cli.status.monitor import POLL_SECONDS, Monitor
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -25,7 +24,7 @@ _MARGIN_SECONDS = 0.3
 def top(cluster: ClusterOptions = FROM_ENVIRONMENT) -> None:
     """Show live throughput, latency, node status, repairs and load by keyspace. Press q to quit."""
     with report_errors(Output.TABLE):
-        with connected(cluster, DEFAULT_KEYSPACE) as connection:
+        with connected(cluster) as connection:
             monitor = Monitor(connection, _DEADLINE_MS)
         with suppress(KeyboardInterrupt):
             asyncio.run(_show(monitor))
