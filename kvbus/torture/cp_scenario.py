@@ -19,7 +19,7 @@ from kvbus.torture.plan import Plan
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.watcher import WATCHED_SEEDS, Watcher
 
-_EXPECTED_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict")
+_EXPECTED_ERRORS = (*invariants.FAULT_ERRORS, "conflict")
 _ELECTION_SECONDS = 5.0
 """The time after a fault during which a majority may still have no leader."""
 _REPAIR_SECONDS = 10.0

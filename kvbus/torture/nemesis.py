@@ -10,6 +10,7 @@ because the run heals the cluster after the workload.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from random import Random
 
 from kvbus.config.data_centres import Sites
@@ -222,10 +223,10 @@ def _isolated_node(rng: Random, names: list[str]) -> str:
     return rng.choice(names)
 
 
-def _halves(rng: Random, names: list[str]) -> str:
+def _halves(rng: Random, names: list[str], separator: str = "|") -> str:
     shuffled = rng.sample(names, len(names))
     split = rng.randint(1, len(names) - 1)
-    return f"{','.join(shuffled[:split])} | {','.join(shuffled[split:])}"
+    return f"{','.join(shuffled[:split])} {separator} {','.join(shuffled[split:])}"
 
 
 def _bridge(rng: Random, names: list[str]) -> str:
@@ -246,12 +247,7 @@ def _ring(rng: Random, names: list[str]) -> str:
     return " | ".join(pairs)
 
 
-def _one_way(rng: Random, names: list[str]) -> str:
-    shuffled = rng.sample(names, len(names))
-    split = rng.randint(1, len(names) - 1)
-    return f"{','.join(shuffled[:split])} -> {','.join(shuffled[split:])}"
-
-
+_one_way = partial(_halves, separator="->")
 _PARTITION_SHAPES: list[Callable[[Random, list[str]], str]] = [
     _isolated_node,
     _halves,

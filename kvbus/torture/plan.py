@@ -191,6 +191,10 @@ class Plan:
         """True if the plan duplicates messages, so that one put can create two versions. Real links never do that."""
         return any(fault.params.get("duplicate") for fault in self.faults)
 
+    def has_fault(self, *kinds: str) -> bool:
+        """Return whether the plan has a fault of one of ``kinds``."""
+        return any(fault.kind in kinds for fault in self.faults)
+
     def site_layout(self) -> Sites | None:
         """Return the layout of the nodes in data centres, or None if the plan has no layout."""
         if self.layout:
@@ -319,9 +323,9 @@ def _check_swarm(plan: Plan) -> None:
     failures = sum(fault.kind == "fail_permanently" for fault in plan.faults)
     if failures != (plan.theme == LIVENESS):
         raise ConfigError(f'a plan must have one fail_permanently if its theme is "{LIVENESS}", and none otherwise')
-    if not failures and any(fault.kind == "set_value_size" for fault in plan.faults):
+    if not failures and plan.has_fault("set_value_size"):
         raise ConfigError(f'set_value_size needs "theme": "{LIVENESS}"')
-    if failures and (plan.nodes < _MIN_NODES_WITH_SITES or any(each.kind == "fill_with_data" for each in plan.faults)):
+    if failures and (plan.nodes < _MIN_NODES_WITH_SITES or plan.has_fault("fill_with_data")):
         raise ConfigError(f"a liveness plan needs at least {_MIN_NODES_WITH_SITES} nodes and cannot use fill_with_data")
     if plan.theme not in SWARM_THEMES:
         used = [name for name in _SWARM_FIELDS if getattr(plan, name) != _default(name)]

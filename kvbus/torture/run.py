@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -46,21 +46,10 @@ _WAN_REPAIR_BYTES_S = 256 << 10
 """The bandwidth limit for repairs between data centres. It is low so that repairs are sometimes throttled."""
 _SIBLINGS = 4
 """The sibling limit. It is low enough that some puts are rejected, while most still succeed."""
-_EXPECTED_ERRORS = (
-    "timeout",
-    "no_quorum",
-    "unreachable",
-    "read_only",
-    "shutting_down",
-    "overloaded",
-    "too_many_siblings",
-)
+_EXPECTED_ERRORS = (*invariants.FAULT_ERRORS, "too_many_siblings")
 # Adding an element to a set takes two requests, a read and a write. After each request's deadline, the client waits a
 # little longer in case the node's reply is still on its way.
 _MAX_OPERATION_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
-
-GAPS: Mapping[str, Mapping[str, str]] = {}
-"""The known gaps: checkers that a mode need not pass in this version. Maps mode to checker name to the reason."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -75,9 +64,8 @@ class Result:
     history: History
 
     def failed(self) -> list[Verdict]:
-        """Return the verdicts that did not pass, except for the checkers that ``GAPS`` exempts in this mode."""
-        gaps = GAPS.get(self.plan.mode, {})
-        return [verdict for verdict in self.verdicts if not verdict.passed and verdict.checker not in gaps]
+        """Return the verdicts that did not pass."""
+        return [verdict for verdict in self.verdicts if not verdict.passed]
 
 
 def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: None) -> Result:

@@ -12,6 +12,7 @@ import typer
 
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_USAGE, Output, print_json, print_stderr, report_errors, say, table
+from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
@@ -77,11 +78,8 @@ def torture(
     """Simulate clusters under random faults and check the recorded histories.
 
     Each seed generates a plan, which consists of a workload and a fault schedule. A seed reproduces its run exactly.
-
-    Anomalies that the tested keyspace mode allows are reported as "known gaps", not as failures.
     """
     with report_errors(output, unusable=EXIT_USAGE):
-        from kvbus.errors import ConfigError
         from kvbus.plugins import mode_name, mode_plugin
         from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
         from kvbus.torture.campaign import Campaign, parse_seeds
@@ -184,17 +182,16 @@ def _progress(total: int) -> Generator[Callable[[int, int], None]]:
 
 def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processes: int, output: Output) -> None:
     from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
-    from kvbus.torture.run import GAPS
 
-    gaps = GAPS.get(campaign.mode, {})
     virtual = sum(cast("float", row["virtual_seconds"]) for row in rows)
     if output is Output.JSON:
+        # No mode is exempt from a checker, but scripts may still read "gaps".
         print_json({
-            **campaign.settings(), "gaps": dict(gaps), "asked_seeds": len(campaign.seeds),
+            **campaign.settings(), "gaps": {}, "asked_seeds": len(campaign.seeds),
             "virtual_seconds": virtual, "real_seconds": round(seconds, 3), "processes": processes, "seeds": rows,
         })  # fmt: skip
         return
-    _show_verdicts(rows, gaps)
+    _show_verdicts(rows)
     if len(rows) < len(campaign.seeds):
         say(f"\n{len(rows)} of {len(campaign.seeds)} seeds; use --resume FILE to make a campaign resumable")
     say(f"\n{virtual:,.0f} virtual seconds in {seconds:,.1f} s on {processes} process{'' if processes == 1 else 'es'}")
@@ -216,7 +213,7 @@ def _reproduction_options(campaign: Campaign) -> str:
     return options + (f" --theme {shell_word(campaign.theme)}" if campaign.theme else "")
 
 
-def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
+def _show_verdicts(rows: list[Row]) -> None:
     """Print one row per checker, with the numbers of seeds that passed and failed and the first failure's reason."""
     by_checker: dict[str, list[tuple[Row, Mapping[str, object]]]] = {}
     for row in rows:
@@ -228,16 +225,13 @@ def _show_verdicts(rows: list[Row], gaps: Mapping[str, str]) -> None:
     for checker, verdicts in by_checker.items():
         failures = [(row, verdict) for row, verdict in verdicts if verdict["ok"] is not True]
         checked = sum(cast("int", verdict["judged"]) for _, verdict in verdicts)
-        word = "passed" if not failures else "known gap" if checker in gaps else "FAILED"
-        reason = gaps.get(checker, "") if failures else ""
-        if failures and checker not in gaps:
-            reason = f"seed {failures[0][0]['seed']}: {failures[0][1]['reason']}"
+        word = "FAILED" if failures else "passed"
+        reason = f"seed {failures[0][0]['seed']}: {failures[0][1]['reason']}" if failures else ""
         lines.append([checker, word, str(len(verdicts) - len(failures)), str(len(failures)), str(checked), reason])
     table(["checker", "verdict", "passed", "failed", "checked", "reason"], lines, wrapped=["reason"])
 
 
 def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shrinks: bool, output: Output) -> bool:
-    from kvbus.errors import ConfigError
     from kvbus.torture.artifacts import run_and_save
     from kvbus.torture.campaign import prepare
 
@@ -253,7 +247,6 @@ def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shrinks: 
 
 
 def _read_plan(path: Path) -> Plan:
-    from kvbus.errors import ConfigError
     from kvbus.torture.plan import read_plan
 
     try:
@@ -265,15 +258,11 @@ def _read_plan(path: Path) -> Plan:
 
 
 def _shrink_plan(plan: Plan) -> Plan:
-    """Reduce a plan to a smaller plan that fails the same checker as the original.
-
-    The first failed checker is used. If none failed, use the first that found an anomaly that the mode allows.
-    """
+    """Reduce a plan to a smaller plan that fails the first checker that the original fails."""
     from kvbus.torture.run import run_plan
     from kvbus.torture.shrink import fails_checker, shrink
 
-    result = run_plan(plan)
-    failures = result.failed() or [verdict for verdict in result.verdicts if not verdict.passed]
+    failures = run_plan(plan).failed()
     if not failures:
         print_stderr("nothing failed, so there is nothing to shrink")
         return plan
@@ -288,18 +277,16 @@ def _shrink_plan(plan: Plan) -> Plan:
 
 def _show_run(result: Result, files: list[Path], output: Output) -> None:
     from kvbus.torture.campaign import row_of
-    from kvbus.torture.run import GAPS
 
     row = row_of(result)
     if output is Output.JSON:
         plan = json.loads(result.plan.to_json())
         print_json({"plan": plan, "files": [str(file) for file in files], "seeds": [row]})
         return
-    _show_verdicts([row], GAPS.get(result.plan.mode, {}))
-    for verdict in result.verdicts:
-        if not verdict.passed:
-            for line in verdict.details:
-                say(f"{verdict.checker}: {line}")
+    _show_verdicts([row])
+    for verdict in result.failed():
+        for line in verdict.details:
+            say(f"{verdict.checker}: {line}")
     say(f"\ntrace {result.trace_hash}, {result.virtual_seconds:g} virtual seconds, {result.operations} operations")
     for file in files:
         say(f"wrote {file}")

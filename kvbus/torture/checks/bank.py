@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 
 
 @dataclass(slots=True)
@@ -51,12 +52,8 @@ def check_bank(transfers: Sequence[Transfer], audits: Sequence[Audit], final: Ma
         if (final.get(account) or 0) != balance
     ]
     committed = sum(bool(transfer.commits) for transfer in transfers)
-    reason = (
-        violations[0]
-        if violations
-        else f"{committed} transfers were applied once, and {len(audits)} reads had the right sum"
-    )
-    return Verdict(checker="bank", ok=not violations, reason=reason, judged=len(transfers) + len(audits))
+    success = f"{committed} transfers were applied once, and {len(audits)} reads had the right sum"
+    return verdict_of("bank", violations, success, len(transfers) + len(audits))
 
 
 def _transfer_violations(transfer: Transfer, audits: Sequence[Audit], final: Mapping[bytes, int | None]) -> list[str]:

@@ -10,6 +10,7 @@ from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus.testing.history import Operation
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 
 _POLL_SECONDS = 2.0
 _ENGINE_COUNTERS = (
@@ -54,8 +55,7 @@ class CounterCheck:
         """
         self._read()
         problems = self._problems + (self._differences(history, network_seconds) if history else [])
-        reason = problems[0] if problems else "no counter fell or contradicts the clients"
-        return Verdict(checker="metrics", ok=not problems, reason=reason, judged=self._count)
+        return verdict_of("metrics", problems, "no counter fell or contradicts the clients", self._count)
 
     def _differences(self, history: Sequence[Operation], network_seconds: float) -> list[str]:
         seen = Counter[tuple[str, str]]((each.op, each.error or "ok") for each in history)

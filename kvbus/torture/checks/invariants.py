@@ -10,14 +10,20 @@ from kvbus.testing.history import Operation
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.fault_injector import FaultInjector
 
+FAULT_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded")
+"""The error codes that faults can cause in every workload."""
+
+
+def verdict_of(checker: str, violations: Sequence[str], success: str, judged: int) -> Verdict:
+    """Return a verdict whose reason is the first of ``violations``, or ``success`` if there is none."""
+    return Verdict(checker=checker, ok=not violations, reason=violations[0] if violations else success, judged=judged)
+
 
 def started(world: World, injector: FaultInjector) -> Verdict:
     """Check that every node recovered from its disk without unexplained corruption."""
     for name in world.names:
         injector.check_corruption(name)
-    failures = injector.recovery_failures
-    reason = failures[0] if failures else "every node recovered from its disk"
-    return Verdict(checker="recovery", ok=not failures, reason=reason, judged=len(world.names))
+    return verdict_of("recovery", injector.recovery_failures, "every node recovered from its disk", len(world.names))
 
 
 def settled(world: World) -> Verdict:
@@ -50,14 +56,21 @@ def unfinished_change(world: World, waiting_partitions: Container[int] = ()) -> 
 def expected_errors(operations: Sequence[Operation], errors: Collection[str]) -> Verdict:
     """Check that every error code is in ``errors``."""
     unexpected = [each for each in operations if each.error is not None and each.error not in errors]
-    reason = (
-        f"{unexpected[0].key}: {unexpected[0].describe()}" if unexpected else "every error is explained by the faults"
-    )
-    return Verdict(checker="honest", ok=not unexpected, reason=reason, judged=len(operations))
+    return verdict_of("honest", _described(unexpected), "every error is explained by the faults", len(operations))
 
 
 def answered(operations: Sequence[Operation], max_seconds: float) -> Verdict:
     """Check that every operation completed within ``max_seconds``."""
     late = [each for each in operations if each.end is None or each.end - each.start > max_seconds]
-    reason = f"{late[0].key}: {late[0].describe()}" if late else "every operation had an outcome in time"
-    return Verdict(checker="answered", ok=not late, reason=reason, judged=len(operations))
+    return verdict_of("answered", _described(late), "every operation had an outcome in time", len(operations))
+
+
+def final_reads(operations: Sequence[Operation]) -> Verdict:
+    """Check that every final read succeeded."""
+    reads = [each for each in operations if each.final]
+    failed = [each for each in reads if each.outcome != "ok"]
+    return verdict_of("availability", _described(failed), "every final read succeeded", len(reads))
+
+
+def _described(operations: Sequence[Operation]) -> list[str]:
+    return [f"{each.key}: {each.describe()}" for each in operations]

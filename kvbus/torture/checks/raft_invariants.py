@@ -11,6 +11,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 
 _POLL_SECONDS = 0.02
 _ASSERTION_SECONDS = 0.1
@@ -113,13 +114,8 @@ class RaftInvariants:
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the verdicts of both invariants."""
-        leaders_reason = self._duplicate_leaders[0] if self._duplicate_leaders else "no term had two leaders"
-        logs_reason = (
-            self._lost_entries[0] if self._lost_entries else "every replica has the entries that it acknowledged"
-        )
+        success = "every replica has the entries that it acknowledged"
         return (
-            Verdict(
-                checker="leaders", ok=not self._duplicate_leaders, reason=leaders_reason, judged=len(self._leaders)
-            ),
-            Verdict(checker="logs", ok=not self._lost_entries, reason=logs_reason, judged=self._checked_count),
+            verdict_of("leaders", self._duplicate_leaders, "no term had two leaders", len(self._leaders)),
+            verdict_of("logs", self._lost_entries, success, self._checked_count),
         )

@@ -13,6 +13,7 @@ from typing import Literal, TypeAlias
 
 from kvbus.testing.history import Outcome
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 
 BASE = 4
 DIGITS = 30
@@ -64,15 +65,9 @@ def check_typed(operations: Sequence[TypedOperation], *, is_linearizable: bool) 
     violations = [
         f"{key}: {violation}" for key, each in by_key.items() for violation in _Key(each, is_linearizable).violations()
     ]
-    acknowledged = [each for each in operations if each.outcome == "ok"]
-    reason = violations[0] if violations else "no update was lost or counted twice, and no removed member returned"
-    return Verdict(
-        checker="typed",
-        ok=not violations,
-        reason=reason,
-        judged=len(acknowledged),
-        details=(*violations[:_MAX_DETAILS],),
-    )
+    acknowledged = sum(each.outcome == "ok" for each in operations)
+    success = "no update was lost or counted twice, and no removed member returned"
+    return replace(verdict_of("typed", violations, success, acknowledged), details=tuple(violations[:_MAX_DETAILS]))
 
 
 class _Key:

@@ -22,6 +22,7 @@ from kvbus.testing.lost_writes import lost_writes
 from kvbus.testing.recorder import Recorder
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.visibility import visibility
+from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.swarm.direct_gets import CLIENT_NUMBER, GETS_PER_SECOND
 from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.session import Session, outcome_of
@@ -141,13 +142,12 @@ class Items:
             verdicts.append(visibility(History(tuple(strict))))
         if self._has_ttls and clocks_are_right:
             reads = [each for each in operations if each.final and each.key.startswith(_EXPIRING)]
-            alive = [each.key for each in reads if each.found]
-            reason = f"{alive[0]} has outlived its TTL" if alive else "every value with a short TTL expired"
-            verdicts.append(Verdict(checker="expired", ok=not alive, reason=reason, judged=len(reads)))
+            alive = [f"{each.key} has outlived its TTL" for each in reads if each.found]
+            verdicts.append(verdict_of("expired", alive, "every value with a short TTL expired", len(reads)))
         if self._acquired and clocks_are_right:
-            stolen = [key for key, count in Counter(self._acquired).items() if count > 1]
-            reason = f"{stolen[0]} was acquired again before its TTL ended" if stolen else "no lock ended early"
-            verdicts.append(Verdict(checker="locked", ok=not stolen, reason=reason, judged=len(self._acquired)))
+            repeated = [key for key, count in Counter(self._acquired).items() if count > 1]
+            stolen = [f"{key} was acquired again before its TTL ended" for key in repeated]
+            verdicts.append(verdict_of("locked", stolen, "no lock ended early", len(self._acquired)))
         if self._has_touches and clocks_are_right:
             verdicts.append(self._check_touches(operations, losses))
         return verdicts
@@ -161,11 +161,12 @@ class Items:
             if each.key in exists and not (self._is_ap and each.is_concurrent)
             if not self._is_ap or each.start > losses.safe_after(is_weak=each.is_weak, removes=not each.extends)
         ]
-        wrong = next((each for each in touches if exists[each.key] != each.extends), None)
-        reason = "every touch took effect"
-        if wrong is not None:
-            reason = f"{wrong.key} {'expired' if wrong.extends else 'did not expire'} despite an acknowledged touch"
-        return Verdict(checker="touched", ok=wrong is None, reason=reason, judged=len(touches))
+        wrong = [
+            f"{each.key} {'expired' if each.extends else 'did not expire'} despite an acknowledged touch"
+            for each in touches
+            if exists[each.key] != each.extends
+        ]
+        return verdict_of("touched", wrong, "every touch took effect", len(touches))
 
     def _exempt_if_lost(self, number: int, operation: Operation, losses: Losses) -> Operation:
         """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""

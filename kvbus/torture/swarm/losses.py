@@ -7,6 +7,7 @@ from math import inf
 
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.fault_injector import FaultInjector
 
 _REPAIR_SECONDS = 6.0
@@ -72,8 +73,7 @@ class Losses:
     def verdict(self) -> Verdict:
         """Check that no node was rebuilt without a loss."""
         alarms = [f"{name} was rebuilt without a loss: {evidence}" for name, evidence in self._false_alarms.items()]
-        reason = alarms[0] if alarms else "only nodes that had lost data were rebuilt"
-        return Verdict(checker="rebuilds", ok=not alarms, reason=reason, judged=len(self._world.processes))
+        return verdict_of("rebuilds", alarms, "only nodes that had lost data were rebuilt", len(self._world.processes))
 
     def is_pending(self, name: str) -> bool:
         """Return whether the node has lost data and has not been rebuilt yet."""

@@ -102,13 +102,15 @@ class Operator:
         elif kind == "copy_disk":
             self._back_up(name)
         elif kind in ("replace_disk", "restore_disk"):
-            self._defer(partial(self._replace, name, restores=kind == "restore_disk"))
+            self._defer_on(name, partial(self._replace, name, restores=kind == "restore_disk"))
         elif kind == "corrupt_table":
-            self._defer(partial(self._corrupt, name, cast("float", params["position"])))
+            self._defer_on(name, partial(self._corrupt, name, cast("float", params["position"])))
         elif kind == "damage_manifest":
-            self._defer(partial(self._damage_manifest, name, cast("int", params["bytes"]), params["truncates"] is True))
+            self._defer_on(
+                name, partial(self._damage_manifest, name, cast("int", params["bytes"]), params["truncates"] is True)
+            )
         elif kind == "lose_log_tail":
-            self._defer(partial(self._begin_truncation, name, cast("int", params["bytes"])))
+            self._defer_on(name, partial(self._begin_truncation, name, cast("int", params["bytes"])))
         elif kind == "roll_back":
             rollback = Rollback(self._world, self.injector, self.losses, params, self._can_restart, self._start_damaged)
             self._defer(partial(next, rollback.steps(), True))
@@ -163,6 +165,10 @@ class Operator:
         self.losses.poll()
         if not attempt():
             self._deferred.append(attempt)
+
+    def _defer_on(self, name: str, attempt: Callable[[], bool]) -> None:
+        """Defer a fault of the node ``name``, and drop it if that node stops being a member."""
+        self._defer(lambda: not self._is_managed(name) or attempt())
 
     def _poll(self) -> None:
         self.losses.poll()
@@ -300,8 +306,6 @@ class Operator:
             self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _replace(self, name: str, *, restores: bool) -> bool:
-        if not self._is_managed(name):
-            return True
         if not self.losses.can_lose(name) or name in self._truncating:
             return False
         backup = self._backups.get(self._world.processes[name].index) if restores else None
@@ -352,8 +356,6 @@ class Operator:
 
         ``position`` is the offset of these bytes, as a fraction of the tables' total size.
         """
-        if not self._is_managed(name):
-            return True
         process = self._world.processes[name]
         tables = [file.data for path, file in sorted(process.disk.files.items()) if path.startswith("table-")]
         if not any(tables) or not self.losses.can_lose(name):
@@ -382,8 +384,6 @@ class Operator:
 
     def _damage_manifest(self, name: str, size_bytes: int, truncates: bool) -> bool:
         """Restart a node whose manifest is truncated, or has a flipped bit, ``size_bytes`` before its end."""
-        if not self._is_managed(name):
-            return True
         if not self.losses.can_lose(name) or name in self._truncating:
             return False
         self._world.kill(name)
@@ -417,7 +417,7 @@ class Operator:
         A node cannot detect that its disk has dropped whole synced records. No protocol survives such a loss together
         with a second fault, so the truncation waits until the cluster has no other faults.
         """
-        if not self._is_managed(name) or name in self._truncating:
+        if name in self._truncating:
             return True
         if not self.losses.can_lose(name):
             return False

@@ -21,6 +21,7 @@ from kvbus.testing.recorder import Recorder
 from kvbus.testing.revisions import growing_revisions
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
+from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.checks.raft_invariants import assert_replica_invariants
 from kvbus.torture.checks.time_indexes import assert_time_indexes
 from kvbus.torture.plan import LIVENESS, Plan
@@ -44,10 +45,7 @@ _RECOVERY_SECONDS = 240.0
 _CONVERGENCE_SECONDS = 60.0
 _ELECTION_SECONDS = 4.0
 _REGISTER_CLIENTS = 3
-_EXPECTED_ERRORS = (
-    "timeout", "no_quorum", "unreachable", "read_only", "shutting_down", "overloaded", "conflict", "unknown_keyspace",
-    "stale_epoch",
-)  # fmt: skip
+_EXPECTED_ERRORS = (*invariants.FAULT_ERRORS, "conflict", "unknown_keyspace", "stale_epoch")
 
 
 def swarm_keyspaces(plan: Plan) -> dict[str, Keyspace]:
@@ -149,7 +147,8 @@ class SwarmScenario:
         self._backups = Backups(
             world, Random(f"backup {plan.seed}"), lambda: [each.session for each in self._workloads]
         )
-        self._has_backups = any(fault.kind == "backup" for fault in plan.faults)
+        self._has_backups = plan.has_fault("backup")
+        self._errors = (*_EXPECTED_ERRORS, "corrupt") if plan.has_fault("corrupt_table") else _EXPECTED_ERRORS
         self._bank: Bank | None = None
         self._switching: Switching | None = None
         self._typed: list[Typed] = []
@@ -173,7 +172,7 @@ class SwarmScenario:
             return
         if "typed" in plan.workloads and not self._open_typed():
             return
-        if any(fault.kind == "switch" for fault in plan.faults) and not self._open_switched():
+        if plan.has_fault("switch") and not self._open_switched():
             return
         self._end = timeline.now + plan.seconds
         if self._switching is not None:
@@ -188,10 +187,10 @@ class SwarmScenario:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
             self._backups.write_chain(self._end)
-        if any(fault.kind in SCRATCH_FAULTS for fault in plan.faults):
+        if plan.has_fault(*SCRATCH_FAULTS):
             self._scratch = Scratch(plan, world, self._clients)
             self._scratch.start(self._end)
-        if any(fault.kind == BALLAST_FAULT for fault in plan.faults):
+        if plan.has_fault(BALLAST_FAULT):
             self._ballast = Ballast(plan, world, self._clients, self._end)
         actors = {
             "switch": self._switching,
@@ -237,12 +236,9 @@ class SwarmScenario:
             workload.read_all()
         for typed in self._typed:
             typed.read_all()
-        if self._scratch is not None:
-            self._scratch.read_all()
-        if self._bank is not None:
-            self._bank.read_all()
-        if self._switching is not None:
-            self._switching.read_all()
+        for optional in (self._scratch, self._bank, self._switching):
+            if optional is not None:
+                optional.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         self._stop_when_quiet()
 
@@ -259,23 +255,19 @@ class SwarmScenario:
         if self._recovery_failure or self._has_destroyed_cp_writes or not verdicts[-1].passed:
             return tuple(verdicts)
         verdicts += [
-            invariants.expected_errors(operations, (*_EXPECTED_ERRORS, *self._errors_of_corruption())),
-            _final_reads(operations),
+            invariants.expected_errors(operations, self._errors),
+            invariants.final_reads(operations),
             invariants.settled(self._world),
             *self._convergence(),
             self._check_replication(),
-            *([self._scratch.verdict()] if self._scratch is not None else []),
-            *([self._bank.verdict()] if self._bank is not None else []),
-            *([self._switching.verdict()] if self._switching is not None else []),
+            *(each.verdict() for each in (self._scratch, self._bank, self._switching) if each is not None),
             operator.clocks.verdict(),
         ]
         has_served_wrong_time = operator.clocks.has_served_wrong_time
         if not has_served_wrong_time:
             verdicts += [_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed]
         # Unlike ``wrong_clock``, these faults may affect a majority of the clocks.
-        clocks_are_right = not (
-            has_served_wrong_time or any(each.kind in ("run_clock", "jump_clock") for each in self._plan.faults)
-        )
+        clocks_are_right = not (has_served_wrong_time or self._plan.has_fault("run_clock", "jump_clock"))
         for workload in self._workloads:
             results = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
             if (registers := workload.registers.history()).operations:
@@ -301,14 +293,13 @@ class SwarmScenario:
         """Add the bank's keyspace before the faults begin, and return whether the cluster is stable afterwards."""
         self._world.change_members("admin.keyspace", {"name": BANK_KEYSPACE, "mode": "cp", "placement": "tags"})
         self._operator.modes[BANK_KEYSPACE] = ["cp"]
-        self._bank = Bank(self._plan, self._world, self._clients, (*_EXPECTED_ERRORS, *self._errors_of_corruption()))
+        self._bank = Bank(self._plan, self._world, self._clients, self._errors)
         return self._recover("after the bank's keyspace was added")
 
     def _open_typed(self) -> bool:
         """Add a typed keyspace for each mode of the plan, and return whether the cluster is stable afterwards."""
-        errors = (*_EXPECTED_ERRORS, *self._errors_of_corruption())
         for mode in self._plan.keyspaces().values():
-            self._typed.append(Typed(self._plan, self._world, self._clients, mode, errors))
+            self._typed.append(Typed(self._plan, self._world, self._clients, mode, self._errors))
             name = self._typed[-1].session.keyspace
             self._world.change_members("admin.keyspace", {"name": name, "mode": mode, "typed": True})
             self._operator.modes[name] = [mode]
@@ -316,13 +307,9 @@ class SwarmScenario:
 
     def _open_switched(self) -> bool:
         """Add the keyspace that is switched, and return whether the cluster is stable afterwards."""
-        errors = (*_EXPECTED_ERRORS, *self._errors_of_corruption())
-        self._switching = Switching(self._plan, self._world, self._clients, self._operator, errors)
+        self._switching = Switching(self._plan, self._world, self._clients, self._operator, self._errors)
         self._switching.add_keyspace()
         return self._recover("after the switched keyspace was added")
-
-    def _errors_of_corruption(self) -> list[str]:
-        return ["corrupt"] if any(fault.kind == "corrupt_table" for fault in self._plan.faults) else []
 
     def _add_workload(self, keyspace: str, mode: str) -> None:
         workload = _Workload(self._plan, self._world, self._clients, keyspace, mode)
@@ -393,8 +380,7 @@ class SwarmScenario:
             served = [each.mode if each else "missing" for each in keyspaces if each or not self._recovery_failure]
             if len({*confirmed, *served}) > 1:
                 violations.append(f"keyspace {name} was confirmed as {confirmed} and is served as {served}")
-        reason = violations[0] if violations else "every keyspace kept its mode"
-        return Verdict(checker="keyspaces", ok=not violations, reason=reason, judged=len(self._operator.modes))
+        return verdict_of("keyspaces", violations, "every keyspace kept its mode", len(self._operator.modes))
 
     def _check_replication(self) -> Verdict:
         """Check that every partition has as many owners as the replication factor, unless there are too few members."""
@@ -406,8 +392,7 @@ class SwarmScenario:
         violations += [
             f"a partition has {len(row)} owners, not {expected}" for row in topology.owners if len(row) != expected
         ]
-        reason = violations[0] if violations else "every partition has all its replicas"
-        return Verdict(checker="replicated", ok=not violations, reason=reason, judged=topology.partitions)
+        return verdict_of("replicated", violations, "every partition has all its replicas", topology.partitions)
 
     def _has_converged(self) -> bool:
         """Return whether all hints have been handed off and the replicas of every partition are equal."""
@@ -421,13 +406,6 @@ class SwarmScenario:
         names = [*self._operator.modes, *([SWITCHED_KEYSPACE] if self._switching is not None else [])]
         verdicts = ((name, digests_converged(self._world.digests(name))) for name in names)
         return [_in_keyspace(name, verdict) for name, verdict in verdicts]
-
-
-def _final_reads(operations: Sequence[Operation]) -> Verdict:
-    reads = [each for each in operations if each.final]
-    failed = [each for each in reads if each.outcome != "ok"]
-    reason = f"{failed[0].key}: {failed[0].describe()}" if failed else "every final read succeeded"
-    return Verdict(checker="availability", ok=not failed, reason=reason, judged=len(reads))
 
 
 def _in_keyspace(keyspace: str, verdict: Verdict) -> Verdict:

@@ -11,6 +11,7 @@ from kvbus.errors import CorruptionError
 from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
+from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.session import Session
 
@@ -81,8 +82,7 @@ class Scratch:
                 violations.append(f"{name} does not serve the keyspace as the topology describes it")
             if self._has_dropped_records(name):
                 violations.append(f"{name} still stores records of a dropped keyspace")
-        reason = violations[0] if violations else "no dropped data remained or returned"
-        return Verdict(checker="dropped", ok=not violations, reason=reason, judged=len(self._written))
+        return verdict_of("dropped", violations, "no dropped data remained or returned", len(self._written))
 
     def _current(self) -> Keyspace | None:
         return self._world.topology.state.keyspaces_with({}).get(_NAME)

@@ -34,7 +34,6 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 from kvbus.sim.timeline import Timeline
 from kvbus.testing.history import Kind
-from kvbus.testing.history import Outcome as RecordedOutcome
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.availability import STRICT_KEYS
 from kvbus.torture.checks.ledger import Ledger
@@ -98,7 +97,6 @@ class SetClient:
         self._recorder = recorder
         self._ledger = ledger
         self._settings = settings
-        self._strict_quorums = {"r": settings.quorum, "w": settings.quorum}
         self._params = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
         self._elements = 0
         self._owned_keys: list[OwnedKey] = []
@@ -127,7 +125,7 @@ class SetClient:
         if draw < 0.75:
             return self._add_after_own_write(key)
         if draw < 0.8:
-            return self._add_blindly(key)
+            return self._add_to(key, [], b"")
         if draw < 0.85 and not self._settings.has_duplicates:
             return self._replace_owned()
         if draw < 0.92 or not self._owned_keys:
@@ -172,9 +170,6 @@ class SetClient:
         reply = yield from self._read(key, self._strict_quorum(key, "r"))
         if reply is not None:
             yield from self._add_to(key, reply.values, reply.ctx)
-
-    def _add_blindly(self, key: str) -> Script:
-        yield from self._add_to(key, [], b"")
 
     def _add_after_own_write(self, key: str) -> Script:
         """Add an element to the client's own last write, without reading first.
@@ -254,7 +249,7 @@ class SetClient:
             self._fail(number, result, elements=elements)
 
     def _strict_quorum(self, key: str, which: str) -> dict[str, int]:
-        return {which: self._strict_quorums[which]} if key.startswith(STRICT_KEYS) else {}
+        return {which: self._settings.quorum} if key.startswith(STRICT_KEYS) else {}
 
     def _new_element(self) -> str:
         self._elements += 1
@@ -265,9 +260,8 @@ class SetClient:
         return self._recorder.begin(now, self._number, op, key, element=element, node=self._node, final=final)
 
     def _fail(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
-        definite = isinstance(result, ClientError) and result.definite
-        outcome: RecordedOutcome = "failed" if definite else "unknown"
-        self._recorder.end(number, self._timeline.now, outcome, error=_code(result), found=elements)
+        code, definite = (result.code, result.definite) if isinstance(result, ClientError) else (None, False)
+        self._recorder.end(number, self._timeline.now, "failed" if definite else "unknown", error=code, found=elements)
 
 
 def elements_of(values: list[bytes]) -> tuple[str, ...]:
@@ -277,7 +271,3 @@ def elements_of(values: list[bytes]) -> tuple[str, ...]:
 
 def _split(values: list[bytes]) -> set[bytes]:
     return {element for value in values for element in value.split(_SEPARATOR)}
-
-
-def _code(result: Outcome | None) -> str | None:
-    return result.code if isinstance(result, ClientError) else None
