@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic, sleep
 from typing import cast
@@ -26,9 +26,7 @@ _PAUSE_SECONDS = 1.0
 _LOG_REPEAT_SECONDS = 30.0
 
 
-def join_cluster(
-    config: NodeConfig, log: Log, members: Sequence[str], voter: str, pause: Callable[[float], object] = sleep
-) -> tuple[Document, str]:
+def join_cluster(config: NodeConfig, log: Log, members: Sequence[str], voter: str) -> tuple[Document, str]:
     """Send a join request to each client address in ``members`` in turn, until a member admits this node.
 
     Returns:
@@ -64,7 +62,7 @@ def join_cluster(
             if monotonic() - logged_at.get(address + reason, -_LOG_REPEAT_SECONDS) >= _LOG_REPEAT_SECONDS:
                 logged_at[address + reason] = monotonic()
                 log("not_joined_yet", {"asked": address, "reason": reason})
-        pause(_PAUSE_SECONDS)
+        sleep(_PAUSE_SECONDS)
         attempt += 1
 
 

@@ -24,12 +24,10 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from random import Random
-from typing import TypeVar
 
 from kvbus.sim.timeline import Timeline
 
 Direction = tuple[int, int]
-Payload = TypeVar("Payload")
 
 SILENCE_SECONDS = 1.5
 """The heartbeat timeout after which a connection is lost. It matches the real sockets."""
@@ -114,7 +112,7 @@ Connection = SimConnection
 
 
 class Network:
-    """All connections of a simulated cluster. ``lost_messages`` counts the messages that were dropped."""
+    """All connections of a simulated cluster."""
 
     def __init__(self, timeline: Timeline, rng: Random) -> None:
         # The shortest one-way latency, and the most that chance adds to it.
@@ -132,7 +130,6 @@ class Network:
         # The probability that a packet is lost, and the size of the largest message that can pass.
         self._packet_losses: dict[Direction, tuple[float, float]] = {}
         self._latencies: dict[Direction, float] = {}
-        self.lost_messages = 0
 
     def connect(
         self, initiator: int, acceptor: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
@@ -330,7 +327,6 @@ class Network:
         rng, session = self._rng, connection.session
         delay += rule.delay + rng.random() * rule.jitter
         if rng.random() < rule.loss:
-            self.lost_messages += 1
             return True
         at = max(self._timeline.now + delay, connection.last_arrival_at[is_forward])
         if rng.random() < rule.overtake:
@@ -346,8 +342,8 @@ class Network:
         self, connection: SimConnection, session: object, is_forward: bool, arrive: Callable[[], object]
     ) -> None:
         if connection.session is not session or session is None:
-            self.lost_messages += 1
-        elif self._blocked and self._is_cut(connection, is_forward):
+            return
+        if self._blocked and self._is_cut(connection, is_forward):
             connection.held.append((is_forward, arrive))
         else:
             arrive()
@@ -393,7 +389,6 @@ class Network:
         if connection.session is not session or not connection.is_up:
             return
         connection.is_up, connection.session, connection.heartbeat_timeout = False, None, None
-        self.lost_messages += len(connection.held)
         connection.held.clear()
         connection.on_change(False)
         self._schedule_connect(connection)

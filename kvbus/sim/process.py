@@ -153,7 +153,7 @@ class Process:
             join=self._join,
         )
         self.topology = self.directory.topology
-        run_token = self._run_token = object()
+        self._run_token = object()
         self._worker = InlineWorker(self._timeline, self._rng, self._between_steps)
         self.engine: Engine = engine_plugin(config.engine)(
             disk, config.storage, worker=self._worker, clock=self.clock.monotonic
@@ -190,12 +190,12 @@ class Process:
         self._worker.set_stalled(self.sync_seconds == STALLED_SYNC_SECONDS)
         self._block_if_stalled()
         for job in self.assembly.jobs:
-            self._schedule_job(job, run_token)
+            self._schedule_job(job)
         for name, every in self.assembly.step_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), run_token)
-        self._schedule_job(Job(name="positions", every_seconds=SAVE_SECONDS, run=self._save_positions), run_token)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)))
+        self._schedule_job(Job(name="positions", every_seconds=SAVE_SECONDS, run=self._save_positions))
         if config.storage.sync == "interval":
-            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit), run_token)
+            self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit))
 
     def _engine_for_node(self) -> Engine:
         return self.engine
@@ -486,7 +486,7 @@ class Process:
             request.call.fail(Unsupported("a simulated node cannot inject faults; use the methods of World"))
             self._answer(request.call)
         for name, every in out.new_jobs.items():
-            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)), self._run_token)
+            self._schedule_job(Job(name=name, every_seconds=every, run=partial(self._queue_job, name)))
         if out.topology_changed:
             self._on_topology_change()
         if out.rebuild_finished:
@@ -545,7 +545,7 @@ class Process:
         self.arrivals.jobs.append(job)
         self._process_input()
 
-    def _schedule_job(self, job: Job, run_token: object) -> None:
+    def _schedule_job(self, job: Job) -> None:
         def run() -> None:
             try:
                 job.run()
