@@ -68,11 +68,6 @@ class NodeCollector(Collector):
         for reason, count in metrics.quorum_failures.items():
             failures.add_metric([reason], count)
         yield failures
-        yield CounterMetricFamily(
-            "kvbus_degraded",
-            "Puts, gets and deletes answered by fewer replicas than the keyspace's r or w.",
-            value=metrics.degraded_total,
-        )
         fsync = HistogramMetricFamily("kvbus_wal_fsync_seconds", "Duration of one fsync of the commit log.", labels=[])
         _add(fsync, (), metrics.fsync_seconds)
         yield fsync
@@ -127,21 +122,8 @@ class NodeCollector(Collector):
     def _other_metrics(self) -> Iterable[Metric]:
         node, metrics = self._node, self._node.metrics
         engine = node.engine.stats()
-        yield CounterMetricFamily(
-            "kvbus_shed",
-            "Operations rejected because of overload. A request that was not decoded counts as one.",
-            value=metrics.shed_total,
-        )
-        yield CounterMetricFamily(
-            "kvbus_bad_requests",
-            "Requests rejected as invalid before they were processed.",
-            value=metrics.bad_requests_total,
-        )
-        yield CounterMetricFamily(
-            "kvbus_damaged_reads",
-            "Local reads and scans that encountered corrupt data. Other replicas served them, if any exist.",
-            value=metrics.damaged_reads_total,
-        )
+        for name, help_text in _NODE_COUNTERS.items():
+            yield CounterMetricFamily(f"kvbus_{name}", help_text, value=getattr(metrics, f"{name}_total"))
         yield from _repair_metrics(node)
         yield GaugeMetricFamily(
             "kvbus_fsync_wait_seconds",
@@ -167,11 +149,6 @@ class NodeCollector(Collector):
         if (mode := node.raft_mode) is not None:
             yield from _raft(mode.status())
             yield _group_leader_metric(node.topology, node.info.me, mode.leaders())
-        yield CounterMetricFamily(
-            "kvbus_peer_protocol_errors",
-            "Peer frames that violated the protocol.",
-            value=metrics.peer_protocol_errors_total,
-        )
         refused = CounterMetricFamily(
             "kvbus_refused_connections", "Connections that failed authentication.", labels=["port", "reason"]
         )
@@ -301,22 +278,12 @@ def _resources(used: Mapping[str, int]) -> Iterable[Metric]:
 
 
 def _repair_metrics(node: Node) -> Iterable[Metric]:
-    """Yield the metrics of repair, rebuilding, hinted handoff, anti-entropy and tombstone garbage collection."""
-    metrics, status = node.metrics, [mode.status() for mode in node.modes.values()]
-    yield CounterMetricFamily(
-        "kvbus_repaired_records",
-        "Corrupt local records that were restored from the other replicas.",
-        value=metrics.repaired_records_total,
-    )
+    """Yield the gauges of rebuilding, hinted handoff and tombstone garbage collection."""
+    status = [mode.status() for mode in node.modes.values()]
     yield GaugeMetricFamily(
         "kvbus_filling",
         "1 while this node is being rebuilt after losing data. Reads go to other replicas during that time.",
         value=max(each.get("filling", 0) for each in status),
-    )
-    yield CounterMetricFamily(
-        "kvbus_read_repairs",
-        "Stale replica responses that triggered a read repair.",
-        value=metrics.read_repairs_total,
     )
     yield GaugeMetricFamily(
         "kvbus_hints_pending",
@@ -328,26 +295,6 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
         "Partitions whose data this node holds as a fallback node and has yet to hand off to the owners.",
         value=max(each.get("fallback_partitions", 0) for each in status),
     )
-    yield CounterMetricFamily(
-        "kvbus_hint_replays",
-        "Records that hinted handoff sent to their owners, from hints or fallback partitions.",
-        value=metrics.hint_replays_total,
-    )
-    yield CounterMetricFamily(
-        "kvbus_merkle_exchanges",
-        "Anti-entropy exchanges with another node that this node started and completed.",
-        value=metrics.merkle_exchanges_total,
-    )
-    yield CounterMetricFamily(
-        "kvbus_merkle_keys_repaired",
-        "Records that anti-entropy sent from this node to replicas that lacked them.",
-        value=metrics.merkle_keys_repaired_total,
-    )
-    yield CounterMetricFamily(
-        "kvbus_collected_keys",
-        "Deleted and expired keys that tombstone garbage collection has removed from this node.",
-        value=metrics.collected_keys_total,
-    )
     lag = GaugeMetricFamily(
         "kvbus_collection_lag_seconds",
         "How long the oldest deleted or expired record that this node should remove has waited for its removal.",
@@ -357,13 +304,23 @@ def _repair_metrics(node: Node) -> Iterable[Metric]:
         if "collection_lag_seconds" in each:
             lag.add_metric([name], each["collection_lag_seconds"])
     yield lag
-    yield CounterMetricFamily(
-        "kvbus_pruned_actors",
-        "Entries that pruning has removed from the vector clocks of this node's records.",
-        value=metrics.pruned_actors_total,
-    )
 
 
+_NODE_COUNTERS = {
+    "degraded": "Puts, gets and deletes answered by fewer replicas than the keyspace's r or w.",
+    "shed": "Operations rejected because of overload. A request that was not decoded counts as one.",
+    "bad_requests": "Requests rejected as invalid before they were processed.",
+    "damaged_reads": "Local reads and scans that encountered corrupt data. Other replicas served them, if any exist.",
+    "peer_protocol_errors": "Peer frames that violated the protocol.",
+    "repaired_records": "Corrupt local records that were restored from the other replicas.",
+    "read_repairs": "Stale replica responses that triggered a read repair.",
+    "hint_replays": "Records that hinted handoff sent to their owners, from hints or fallback partitions.",
+    "merkle_exchanges": "Anti-entropy exchanges with another node that this node started and completed.",
+    "merkle_keys_repaired": "Records that anti-entropy sent from this node to replicas that lacked them.",
+    "collected_keys": "Deleted and expired keys that tombstone garbage collection has removed from this node.",
+    "pruned_actors": "Entries that pruning has removed from the vector clocks of this node's records.",
+}
+"""Each name, with the suffix ``_total``, is an attribute of ``node.metrics``."""
 _RUNTIME_HELP = {
     "dropped_replies_total": "Replies dropped because the client had disconnected or was not reading.",
     "dropped_peer_messages_total": "Peer messages dropped because they were invalid, too large or undeliverable.",
