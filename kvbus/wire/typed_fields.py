@@ -14,7 +14,7 @@ WireValue: TypeAlias = bytes | dict[str, object]
 """A plain value or a collection."""
 
 _PARTS = {"value", "members", "fields"}
-_MAX_MEMBERS, _MAX_FIELDS = 470_000, 300_000
+_MAX_MEMBERS, _MAX_FIELDS, _MAX_EDITED = 470_000, 300_000, 110_000
 """No put or update has room for more, whatever the keyspace's limit is."""
 
 
@@ -32,10 +32,11 @@ def from_collection(raw: Mapping[object, object]) -> TypedValue:
     Raises:
         BadRequest: The collection is malformed or empty.
     """
-    value, fields = raw.get("value"), _pairs(raw.get("fields"))
+    value, fields = raw.get("value"), _pairs(raw.get("fields"), _MAX_FIELDS)
     if not raw.keys() <= _PARTS or not (value is None or type(value) is bytes) or None in fields.values():
         raise BadRequest("a collection has only value (bytes), members and fields, and no field may be null")
-    typed = TypedValue(value, frozenset(_names(raw.get("members"), "members")), cast("dict[bytes, bytes]", fields))
+    members = frozenset(_names(raw.get("members"), "members", _MAX_MEMBERS))
+    typed = TypedValue(value, members, cast("dict[bytes, bytes]", fields))
     if not typed:
         raise BadRequest("a collection must not be empty; to remove the key, delete it")
     return typed
@@ -60,10 +61,10 @@ def read_edit(request: Mapping[str, object]) -> Edit:
     Raises:
         BadRequest: The arguments are malformed, empty or contradictory.
     """
-    added = dict.fromkeys(_names(request.get("add"), "add"), b"")
-    removed = dict.fromkeys(_names(request.get("remove"), "remove"))
+    added = dict.fromkeys(_names(request.get("add"), "add", _MAX_EDITED), b"")
+    removed = dict.fromkeys(_names(request.get("remove"), "remove", _MAX_EDITED))
     members: dict[bytes, bytes | None] = {**added, **removed}
-    fields = _pairs(request.get("fields"))
+    fields = _pairs(request.get("fields"), _MAX_EDITED)
     if bool(members) == bool(fields):
         raise BadRequest("update needs either members in add or remove, or fields, but not both")
     if len(members) < len(added) + len(removed):
@@ -71,19 +72,19 @@ def read_edit(request: Mapping[str, object]) -> Edit:
     return Edit(bool(fields), fields or members)
 
 
-def _names(raw: object, name: str) -> list[bytes]:
+def _names(raw: object, name: str, max_items: int) -> list[bytes]:
     if raw is None:
         return []
     if type(raw) is DeferredArray:
-        return list(_distinct(map(dict.fromkeys, raw.slices()), _MAX_MEMBERS))
+        return list(_distinct(map(dict.fromkeys, raw.slices()), max_items))
     if type(raw) is not list or not {*map(type, cast("list[object]", raw))} <= {bytes}:
         raise BadRequest(f"{name} must be an array of byte strings")
     return cast("list[bytes]", raw)
 
 
-def _pairs(raw: object) -> dict[bytes, bytes | None]:
+def _pairs(raw: object, max_items: int) -> dict[bytes, bytes | None]:
     if type(raw) is DeferredArray:
-        return _distinct(raw.slices(), _MAX_FIELDS)
+        return _distinct(raw.slices(), max_items)
     pairs: dict[bytes, bytes | None] = {}
     for item in () if raw is None else cast("list[object]", raw) if type(raw) is list else [None]:
         match item:
@@ -99,5 +100,5 @@ def _distinct(slices: Iterator[Any], max_items: int) -> dict[bytes, bytes | None
     for each in slices:
         items.update(each)
         if len(items) > max_items:
-            raise TooLarge(f"a set or a map may not have more than {max_items} items; send fewer members or fields")
+            raise TooLarge(f"this write has more than {max_items} members or fields for one key; send fewer")
     return items

@@ -2,21 +2,25 @@
 
 import json
 import tracemalloc
+from itertools import islice
 
 import pytest
 from cbor2 import CBORTag
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.core.typed.values import TypedValue, encode_value, encoded_collection_bytes
+from kvbus.core.typed.writes import Edit, max_encoded_bytes
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
 from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_READS, DeferredArray, dumps, head
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import is_plausible_offer
 from kvbus.wire.request_preview import keys_in, preview
+from kvbus.wire.typed_fields import _MAX_EDITED
 
 START = b"\xa3\x62id\x07\x62op\x63put\x65value"
 VALUES = st.recursive(
@@ -136,6 +140,12 @@ def test_watch_may_name_every_partition():
 def test_update_may_remove_many_fields():
     pairs = [[b"%d" % (number % 100), None] for number in range(100_000)]
     assert refusals(dumps({"id": 7, "op": "update", "key": b"k", "add": [], "fields": pairs})) == []
+
+
+def test_update_with_more_members_than_the_limit_on_items_would_be_too_large_anyway():
+    sizes = [(size, 256**size) for size in range(4)]
+    shortest = islice((number.to_bytes(size) for size, count in sizes for number in range(count)), _MAX_EDITED)
+    assert len(Edit(False, dict.fromkeys(shortest)).encode()) > max_encoded_bytes(MAX_VALUE_BYTES)
 
 
 def test_members_and_fields_have_no_limit_of_their_own():
