@@ -57,7 +57,7 @@ class Accepting:
     """The state in which a flow refuses nothing early, and each check looks for growth.
 
     Attributes:
-        peak_cost: The highest queued cost that a check has found.
+        peak_cost: The highest queued cost that a check has found, less the cost that has overflowed since.
         growths: The number of checks that found growth, minus the number of the other checks.
     """
 
@@ -82,7 +82,7 @@ class Flow:
         in_flight: The cost of the requests that have left the queue and have no reply yet.
         limit: The limit for which the flow has last waited.
         check_at: The time at which :meth:`check_growth` is due.
-        has_overflowed: Whether a request has found no room, or has run out of time, since the last check.
+        overflow_cost: The cost of the requests that have found no room, or have run out of time, since the last check.
         state: Whether the flow is overloaded. Its ``max_cost`` is the cost that may be queued.
         started_cost: The cost of the requests that have started since the last check.
     """
@@ -90,10 +90,9 @@ class Flow:
     def __init__(self, client: bytes, keyspace: str, window: Window) -> None:
         self.client, self.keyspace, self.window = client, keyspace, window
         self.requests: deque[QueuedRequest] = deque()
-        self.in_flight = self.started_cost = self._cost = 0
+        self.in_flight = self.started_cost = self.overflow_cost = self._cost = 0
         self.limit = Limit.CPU
         self.check_at = -inf
-        self.has_overflowed = False
         # Whether the queue has been empty since the last check.
         self._was_empty = True
         self.state: Accepting | Overloaded = Accepting()
@@ -109,7 +108,7 @@ class Flow:
                 # The queue was empty when its check was due.
                 assert self._cost == len(self._indexed) == len(self._written_keys) == 0
                 self.check_at = request.received_at + request.deadline_seconds * _CHECK_SHARE
-                self.limit, self.has_overflowed, self.started_cost = Limit.CPU, False, 0
+                self.limit, self.overflow_cost, self.started_cost = Limit.CPU, 0, 0
                 self.state = Accepting()
         self.requests.append(request)
         self._cost += request.cost
@@ -127,21 +126,23 @@ class Flow:
     def check_growth(self, now: float) -> None:
         """Compare the queue's length with its peak, and begin or end an overload.
 
-        A queue that has overflowed also counts as growing.
+        A queue that has overflowed counts as growing if it would have exceeded its peak otherwise.
         """
         assert len(self._indexed) <= len(self.requests) <= self._cost, "each request costs at least one unit"
         assert self.in_flight >= 0
         deadline_seconds = self.requests[0].deadline_seconds
         short_cost = self.started_cost / _EXCESS_FACTOR
+        if isinstance(self.state, Accepting):
+            self.state.peak_cost = max(0, self.state.peak_cost - self.overflow_cost)
         match state := self.state:
             case Overloaded() if now < state.until:
                 state.max_cost = max(state.max_cost, short_cost)
             case Overloaded():
                 self.state = Accepting(self._cost)
-            case Accepting() if self._cost > state.peak_cost * _GROWTH_FACTOR or self.has_overflowed:
+            case Accepting() if self._cost > state.peak_cost * (1 if self.overflow_cost else _GROWTH_FACTOR):
                 is_steep = self._cost - state.peak_cost > _EXCESS_FACTOR * self.started_cost
                 weight = 2 if is_steep and now < self.window.overloaded_until else 1
-                state.peak_cost = max(state.peak_cost, self._cost)
+                state.peak_cost = self._cost
                 state.growths = min(state.growths + weight, _OVERLOAD_GROWTHS)
                 # The work that a flow has started shows its share of the capacity only if its queue was never empty.
                 is_long = not self._was_empty and self._cost > _EXCESS_FACTOR * self.started_cost
@@ -152,7 +153,7 @@ class Flow:
             case Accepting():
                 state.growths = max(state.growths - 1, 0)
         self.check_at, self.started_cost = now + deadline_seconds * _CHECK_SHARE, 0
-        self.has_overflowed = self._was_empty = False
+        self.overflow_cost, self._was_empty = 0, False
 
     def refuses(self, cost: int) -> bool:
         """Return whether the flow is overloaded and has no room for a request of ``cost``."""

@@ -165,7 +165,7 @@ class RequestQueue:
                 self.count += 1
                 self._bytes += size
                 return True
-            flow.has_overflowed = True
+            flow.overflow_cost += cost
         self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_overloaded else _QUEUE_FULL)
         return False
 
@@ -225,7 +225,7 @@ class RequestQueue:
             waited_seconds = now - received_at
             is_shed = flow.sheds_oldest()
             if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds, now):
-                flow.has_overflowed |= not is_shed
+                flow.overflow_cost += 0 if is_shed else cost
                 self._pop(flow)
                 self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_shed else _QUEUE_FULL)
                 continue

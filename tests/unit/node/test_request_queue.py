@@ -253,6 +253,16 @@ def test_burst_may_use_most_of_its_deadline_even_after_an_overload():
     assert server.outcomes([impatient]) == {"late": 1}
 
 
+def test_draining_queue_is_not_shed_when_its_impatient_requests_run_out_of_time():
+    server = Server()
+    patient = [server.send() for _ in range(150)]
+    for _ in range(50):
+        patient += server.run(0.1, 0.9)
+        server.send(1, deadline_ms=1000)
+    server.run(2)
+    assert server.outcomes(patient).keys() == {"ok"}
+
+
 def test_long_queue_that_does_not_grow_is_not_shed():
     server = Server()
     numbers = [server.send() for _ in range(140)] + server.run(5, 1)
