@@ -43,7 +43,7 @@ _UNIT_BYTES = 4096
 _WINDOW_TICKS = 4
 """The smallest size of a window. A node with less work in flight has no backlog."""
 _LIGHT_TICKS = 1 / 8
-"""A flow may have this much in flight without using the window, so a light client does not wait for a heavy one."""
+"""A flow is *light* if neither its work in flight nor its next request exceeds this. It does not use the window."""
 _SCAN_TICKS = 2
 """The cost of a scan. Its limit says little, because it may read every partition to find a few keys."""
 _HANDLING_COST = 1 / 4
@@ -227,9 +227,11 @@ class RequestQueue:
             if is_shed or waited_seconds >= window.max_wait_seconds(deadline_seconds, now):
                 flow.overflow_cost += 0 if is_shed else cost
                 self._pop(flow)
-                self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_shed else _QUEUE_FULL)
+                # A client retries a burst's requests with less time left than an overloaded cluster needs.
+                is_sustained = is_shed or now < window.overloaded_until
+                self._refuse_in(flow, origin, body, encoded_id, _SUSTAINED if is_sustained else _QUEUE_FULL)
                 continue
-            uses_window = flow.in_flight + cost > self._light_cost
+            uses_window = flow.in_flight > self._light_cost or cost > self._light_cost
             if uses_window and not window.has_room(flow.in_flight, deadline_seconds, now, is_scan):
                 flow.limit = Limit.WINDOW
                 return

@@ -250,7 +250,7 @@ def test_burst_may_use_most_of_its_deadline_even_after_an_overload():
     burst += [server.send() for _ in range(90)]
     server.run(2)
     assert server.outcomes(burst) == {"ok": 180}
-    assert server.outcomes([impatient]) == {"late": 1}
+    assert server.outcomes([impatient]) == {"shed": 1}, "the node cannot know yet that the overload is over"
 
 
 def test_draining_queue_is_not_shed_when_its_impatient_requests_run_out_of_time():
@@ -376,6 +376,14 @@ def test_node_whose_window_never_fills_leaves_time_for_the_requests_that_it_star
     server.now += 1.7
     server.run(0.5)
     assert server.outcomes([late]) == {"late": 1}
+
+
+def test_request_that_runs_out_of_time_between_two_overloads_is_not_refused_as_a_burst():
+    server = Server()
+    server.run(4.2, 2)
+    impatient = server.send(1, deadline_ms=100)
+    server.run(1, 2)
+    assert server.outcomes([impatient]) == {"shed": 1}
 
 
 def test_scans_that_complete_nothing_do_not_double_the_window():
