@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from random import Random
 from typing import NoReturn, Protocol
@@ -168,9 +169,7 @@ class SimClient(BlockingOperations):
         pass_time: Advances virtual time until the given predicate is true.
         keyspace: The default keyspace.
         deadline_ms: The default timeout of a request, in milliseconds.
-
-    Attributes:
-        run_exclusively: Runs each action that uses the simulator. Replace it if several threads share the simulator.
+        guard: The lock of the simulator, if several threads share it. ``pass_time`` must take that lock itself.
     """
 
     def __init__(
@@ -180,6 +179,7 @@ class SimClient(BlockingOperations):
         *,
         keyspace: str = DEFAULT_KEYSPACE,
         deadline_ms: int = 5000,
+        guard: AbstractContextManager[object] | None = None,
     ) -> None:
         super().__init__(
             RequestParams(keyspace, deadline_ms, NO_OPTIONS),
@@ -190,13 +190,14 @@ class SimClient(BlockingOperations):
         self._shell = shell
         self._pass_time = pass_time
         self._closed = False
-        self.run_exclusively: Callable[[Callable[[], object]], object] = lambda action: action()
+        self._guard = guard or nullcontext()
 
     def close(self) -> None:
         """Close every connection; the client cannot be used afterwards."""
         if not self._closed:
             self._closed = True
-            self.run_exclusively(self._shell.close)
+            with self._guard:
+                self._shell.close()
 
     @property
     def degraded_writes(self) -> int:
@@ -212,20 +213,16 @@ class SimClient(BlockingOperations):
         raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
 
     def _sleep(self, seconds: float) -> None:
-        def sleep() -> None:
-            timeline = self._shell.timeline
-            end = timeline.now + seconds
+        timeline = self._shell.timeline
+        end = timeline.now + seconds
+        with self._guard:
             timeline.at(end, lambda: None)
-            self._pass_time(lambda: timeline.now >= end)
-
-        self.run_exclusively(sleep)
+        self._pass_time(lambda: timeline.now >= end)
 
     def _run(self, operations: Sequence[Operation]) -> None:
         if self._closed:
             raise RuntimeError("the client is closed; open a new one")
-        self.run_exclusively(partial(self._complete, operations))
-
-    def _complete(self, operations: Sequence[Operation]) -> None:
-        for operation in operations:
-            self._shell.submit(operation)
+        with self._guard:
+            for operation in operations:
+                self._shell.submit(operation)
         self._pass_time(lambda: all(operation.outcome is not None for operation in operations))

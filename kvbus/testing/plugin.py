@@ -22,6 +22,7 @@ from argparse import ArgumentTypeError
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from importlib import import_module
+from importlib.util import find_spec
 from os.path import relpath
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
@@ -32,9 +33,7 @@ if TYPE_CHECKING:
     from kvbus.config.data_centres import Sites
     from kvbus.core.keyspace import Keyspace
     from kvbus.testing.harness.cluster import Cluster
-    from kvbus.testing.harness.seeded_test import SeededTest
     from kvbus.testing.harness.simulated import SimulatedCluster
-    from kvbus.testing.harness.virtual_time import VirtualTime
 
 MODES = ("real", "sim")
 _CLOCKS = ("virtual", "loop", "real")
@@ -42,13 +41,11 @@ _DEFAULT_NODES = 3
 _MAX_NODES = 100
 _REPLICAS = 3
 _KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms", "time_limit_s", "clocks")
+_USAGE = f"write {'=…, '.join(_KNOWN)}=…"
 _FIXTURES = frozenset({"kvbus_cluster", "kvbus_cluster_factory"})
 _SEED_FIXTURE = "_kvbus_seed"
-_STARTED = pytest.StashKey["list[Cluster]"]()
-"""The clusters that were started during the current test."""
-_ITEM = pytest.StashKey[pytest.Item]()
-_SEEDED = pytest.StashKey["SeededTest"]()
-"""The current test, and its clocks and randomness if it has a simulated cluster."""
+_TEST = pytest.StashKey["_RunningTest"]()
+"""The current test. It is missing if another plug-in runs the tests without ``pytest_runtest_protocol``."""
 _USERS = pytest.StashKey["WeakKeyDictionary[Cluster, dict[pytest.Item, None]]"]()
 """The tests that have used each simulated cluster, in order."""
 _LACKS_TIME_MACHINE = pytest.StashKey[bool]()
@@ -89,7 +86,7 @@ def _seeds(text: str) -> list[int]:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the ``kvbus`` marker, and choose the default mode before a ``conftest.py`` reads it."""
     config.option.kvbus_mode = config.option.kvbus_mode or ("sim" if config.option.kvbus_seeds else "real")
-    config.stash[_STARTED], config.stash[_USERS] = [], WeakKeyDictionary()
+    config.stash[_USERS] = WeakKeyDictionary()
     config.addinivalue_line(
         "markers",
         "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0, time_limit_s=600, "
@@ -101,8 +98,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Repeat each simulated test for each of ``--kvbus-seeds``."""
     seeds = metafunc.config.getoption("--kvbus-seeds")
     if seeds and _SEED_FIXTURE in metafunc.fixturenames:
-        marker = metafunc.definition.get_closest_marker("kvbus")
-        settings: Mapping[str, object] = {} if marker is None else marker.kwargs
+        settings = _marker(metafunc.definition).kwargs
         if settings.get("mode", metafunc.config.getoption("--kvbus-mode")) == "sim" and "seed" not in settings:
             metafunc.parametrize(_SEED_FIXTURE, seeds, indirect=True, ids="seed{}".format)
 
@@ -127,7 +123,10 @@ def kvbus_cluster(request: pytest.FixtureRequest, _kvbus_seed: int | None) -> It
     Raises:
         pytest.UsageError: The marker or an option is invalid.
     """
-    with _start(request.config, _kvbus_seed, _marker_settings(request)) as cluster:
+    marker = _marker(request.node)
+    if marker.args:
+        raise pytest.UsageError(f"the kvbus marker does not accept {marker.args[0]!r}; {_USAGE}")
+    with _start(request.config, _kvbus_seed, marker.kwargs) as cluster:
         yield cluster
 
 
@@ -146,95 +145,145 @@ def kvbus_cluster_factory(request: pytest.FixtureRequest, _kvbus_seed: int | Non
     with ExitStack() as clusters:
 
         def start(**settings: object) -> Cluster:
-            if unknown := [name for name in settings if name not in _KNOWN]:
-                raise pytest.UsageError(f"a kvbus cluster has no setting {unknown[0]!r}; use {', '.join(_KNOWN)}")
             return clusters.enter_context(_start(request.config, _kvbus_seed, settings))
 
         yield start
 
 
-def _seed(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> int:
-    return cast("int", settings.get("seed", config.getoption("--kvbus-seed") if swept is None else swept))
+def _marker(node: pytest.Item) -> pytest.Mark:
+    return node.get_closest_marker("kvbus", pytest.mark.kvbus.mark)
 
 
-def _start(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> Cluster:
-    nodes = _nodes(settings.get("nodes", config.getoption("--kvbus-nodes")))
-    delay_ms = cast("int", settings.get("delay_ms", 0))
-    if type(delay_ms) is not int or delay_ms < 0:
+def _with_options(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> dict[str, Any]:
+    """Complete a cluster's settings from the command line. ``swept`` is the current seed of ``--kvbus-seeds``."""
+    options = {name: config.getoption(f"--kvbus-{name}") for name in ("nodes", "mode", "seed", "clocks")}
+    return {**options, **({} if swept is None else {"seed": swept}), **settings}
+
+
+def _start(config: pytest.Config, swept: int | None, given: Mapping[str, object]) -> Cluster:
+    if unknown := [name for name in given if name not in _KNOWN]:
+        raise pytest.UsageError(f"a kvbus cluster does not accept {unknown[0]!r}; {_USAGE}")
+    settings, test = _with_options(config, swept, given), config.stash.get(_TEST, None)
+    nodes, mode, seed, clocks = _nodes(settings["nodes"]), settings["mode"], settings["seed"], settings["clocks"]
+    keyspaces = {"default": "ap", **settings.get("keyspaces", {})}
+    if type(delay_ms := settings.get("delay_ms", 0)) is not int or delay_ms < 0:
         raise pytest.UsageError(f"delay_ms must be a whole number of at least 0, not {delay_ms!r}")
-    mode = settings.get("mode", config.getoption("--kvbus-mode"))
-    seed = _seed(config, swept, settings)
-    keyspaces = {"default": "ap", **cast("Mapping[str, Any]", settings.get("keyspaces", {}))}
-    if mode not in MODES:
-        raise pytest.UsageError(f"kvbus mode {mode!r}: choose one of {', '.join(MODES)}")
+    for name, choices in (("mode", MODES), ("clocks", _CLOCKS)):
+        if settings[name] not in choices:
+            raise pytest.UsageError(f"kvbus {name} {settings[name]!r}: choose one of {', '.join(choices)}")
     secure = settings.get("secure", False) is True
     if secure and mode == "sim":
         raise pytest.UsageError("a simulated cluster has no connections to encrypt; secure=True needs mode='real'")
     limit = settings.get("time_limit_s")
     if limit is not None and not (isinstance(limit, int | float) and limit > 0):
         raise pytest.UsageError(f"time_limit_s must be a positive number of seconds, not {limit!r}")
-    clocks = str(settings.get("clocks", config.getoption("--kvbus-clocks")))
-    if clocks not in _CLOCKS:
-        raise pytest.UsageError(f"kvbus clocks {clocks!r}: choose one of {', '.join(_CLOCKS)}")
-    if mode == "real" and _SEEDED in config.stash:
-        config.stash[_SEEDED].close()
+    if mode == "sim" and clocks == "virtual" and find_spec("time_machine") is None:
+        config.stash[_LACKS_TIME_MACHINE] = True
+    if mode == "real" and test is not None:
+        test.release()
     cluster = (
         _simulated(nodes, keyspaces, seed, delay_ms, limit, clocks)
         if mode == "sim"
         else _real(nodes, keyspaces, seed, delay_ms, secure)
     )
-    config.stash[_STARTED].append(cluster)
-    _follow_cluster(config)
+    if test is not None:
+        test.started.append(cluster)
+        test.follow_cluster()
     return cluster
+
+
+class _RunningTest:
+    """Ties the clocks and the randomness of the process to the simulated cluster of one test."""
+
+    def __init__(self, item: pytest.Item) -> None:
+        self.item = item
+        self.started: list[Cluster] = []
+        self.seed: int | None = None
+        self._followed: SimulatedCluster | None = None
+        self._following, self._randomness = ExitStack(), ExitStack()
+
+    def clusters(self) -> list[Cluster]:
+        """Return the clusters that the test has started, and those that it has received from fixtures."""
+        fixtures: Mapping[str, object] = getattr(self.item, "funcargs", None) or {}
+        if not (fixtures.keys() & _FIXTURES and "kvbus.testing.harness" in sys.modules):
+            return self.started
+        from kvbus.testing.harness.cluster import Cluster
+
+        return self.started + [each for each in fixtures.values() if isinstance(each, Cluster)]
+
+    def leading_cluster(self) -> SimulatedCluster | None:
+        """Return the cluster whose time the test uses, or None if the test has no cluster or has a real one."""
+        simulated = _simulated_clusters_of(self.item)
+        return simulated[-1] if simulated and simulated == self.clusters() else None
+
+    def seed_randomness(self, seed: int) -> None:
+        from kvbus.testing.harness.application import seeded_randomness
+
+        # A seed gives the same run under --kvbus-seed and under --kvbus-seeds, which adds it to the name.
+        label = f"seed{_swept_seed(self.item)}"
+        name = re.sub(rf"\[{label}\]|(?<=[\[-]){label}-|-{label}(?=\])", "", self.item.nodeid.partition("::")[2])
+        self._randomness.enter_context(seeded_randomness(f"{seed} {name}"))
+        self.seed = seed
+
+    def follow_cluster(self) -> None:
+        """Use the seed and the time of the leading cluster, and record its timeline."""
+        previous, cluster = self._followed, self.leading_cluster()
+        if cluster is None or cluster is previous:
+            return
+        from kvbus.testing.harness.application import virtual_clocks
+
+        # A cluster that replaces a closed one repeats its run, as Hypothesis expects of an example.
+        replaces_closed = previous is not None and previous.virtual_time.is_closed
+        if replaces_closed or (previous is None and cluster.seed != self.seed):
+            self.seed_randomness(cluster.seed)
+        self._followed = cluster
+        self._following.close()
+        self._following.enter_context(cluster.journal.recording())
+        if cluster.virtual_time.clocks == "virtual":
+            self._following.enter_context(virtual_clocks(cluster.virtual_time))
+
+    def release(self) -> None:
+        """Restore the clocks and the randomness."""
+        self._following.close()
+        self._randomness.close()
 
 
 # The innermost wrapper has restored the clocks when other plug-ins, such as pytest-timeout, read them.
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Run a simulated test in virtual time, from the setup of its fixtures to their teardown."""
-    stash = item.config.stash
-    stash[_ITEM] = item
+    test = item.config.stash[_TEST] = _RunningTest(item)
     with ExitStack() as stack:
-        stack.callback(_end_test, item.config)
         # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
         needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
         if needs_cluster or "kvbus.testing.harness" in sys.modules:
             # The import saves the functions of the module time, so it must precede a fixture that replaces them.
-            import_module("kvbus.testing.harness.application_clocks")
+            import_module("kvbus.testing.harness.application")
             from kvbus.testing.harness.virtual_time import offer_to_loops
 
-            stack.enter_context(offer_to_loops(lambda: _clock_of(item)))
+            stack.enter_context(offer_to_loops(lambda: getattr(test.leading_cluster(), "virtual_time", None)))
+        stack.callback(test.release)
         return (yield)
-
-
-def _end_test(config: pytest.Config) -> None:
-    config.stash[_STARTED].clear()
-    del config.stash[_ITEM]
-    if _SEEDED in config.stash:
-        config.stash[_SEEDED].close()
-        del config.stash[_SEEDED]
-    if (virtual_time := sys.modules.get("kvbus.testing.harness.virtual_time")) is not None:
-        virtual_time.restore_loops()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest) -> None:
     """Seed a test before its first own fixture. Fixtures of a wider scope do not run again for each test."""
-    config = request.config
-    if fixturedef.scope != "function" or _SEEDED in config.stash or (item := config.stash.get(_ITEM, None)) is None:
+    test = request.config.stash.get(_TEST, None)
+    if test is None or test.seed is not None or fixturedef.scope != "function":
         return
-    marker = item.get_closest_marker("kvbus")
-    settings: Mapping[str, object] = {} if marker is None else marker.kwargs
-    if "kvbus_cluster" in request.fixturenames and settings.get("mode", config.getoption("--kvbus-mode")) == "sim":
-        _seeded(item).seed(_seed(config, _swept_seed(item), settings))
+    settings = _with_options(request.config, _swept_seed(test.item), _marker(test.item).kwargs)
+    if "kvbus_cluster" in request.fixturenames and settings["mode"] == "sim":
+        test.seed_randomness(settings["seed"])
     else:
-        _follow_cluster(config)
+        test.follow_cluster()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Seed a test that has only fixtures of a wider scope."""
-    _follow_cluster(item.config)
+    if _TEST in item.config.stash:
+        item.config.stash[_TEST].follow_cluster()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -242,72 +291,33 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Warn about the tasks of a simulated test that have died unnoticed."""
     clusters = _simulated_clusters_of(item)
     yield
-    deaths = [death for cluster in clusters for _, death in cluster.journal.dead_tasks]
-    for description in dict.fromkeys(death.description for death in deaths if not death.is_noticed):
-        warnings.warn_explicit(description, RuntimeWarning, str(item.path), (item.location[1] or 0) + 1)
-
-
-def _follow_cluster(config: pytest.Config) -> None:
-    """Tie the clocks and the randomness to the current test's simulated cluster, if it has one."""
-    item = config.stash.get(_ITEM, None)
-    if item is not None and (clock := _clock_of(item)) is not None:
-        from kvbus.testing.harness.application_clocks import HAS_TIME_MACHINE
-
-        _seeded(item).follow(_simulated_clusters_of(item)[-1])
-        if clock.clocks == "virtual" and not HAS_TIME_MACHINE:
-            config.stash[_LACKS_TIME_MACHINE] = True
-
-
-def _seeded(item: pytest.Item) -> SeededTest:
-    from kvbus.testing.harness.seeded_test import SeededTest
-
-    # A seed gives the same run under --kvbus-seed and under --kvbus-seeds, which adds it to the name.
-    seed = f"seed{_swept_seed(item)}"
-    name = re.sub(rf"\[{seed}\]|(?<=[\[-]){seed}-|-{seed}(?=\])", "", item.nodeid.partition("::")[2])
-    return item.config.stash.setdefault(_SEEDED, SeededTest(name))
-
-
-def _swept_seed(item: pytest.Item) -> int | None:
-    return cast("Any", item).callspec.params.get(_SEED_FIXTURE) if hasattr(item, "callspec") else None
-
-
-def _clusters_of(item: pytest.Item) -> list[Cluster]:
-    """Return the clusters that a test has started, and those that it has received from fixtures."""
-    fixtures: Mapping[str, object] = getattr(item, "funcargs", None) or {}
-    clusters = item.config.stash[_STARTED].copy()
-    if fixtures.keys() & _FIXTURES and "kvbus.testing.harness" in sys.modules:
-        from kvbus.testing.harness.cluster import Cluster
-
-        clusters += [each for each in fixtures.values() if isinstance(each, Cluster)]
-    return clusters
-
-
-def _clock_of(item: pytest.Item) -> VirtualTime | None:
-    """Return the clock of a test's simulated cluster, or None if it has none or also has a real cluster."""
-    clocks = [getattr(each, "virtual_time", None) for each in _clusters_of(item)]
-    return clocks[-1] if clocks and None not in clocks else None
-
-
-def _simulated_clusters_of(item: pytest.Item) -> list[SimulatedCluster]:
-    return [cast("SimulatedCluster", each) for each in _clusters_of(item) if hasattr(each, "virtual_time")]
+    for text in dict.fromkeys(line.text for each in clusters for line in sorted(each.journal.dead_tasks)):
+        warnings.warn_explicit(text, RuntimeWarning, str(item.path), (item.location[1] or 0) + 1)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Add the timeline of a simulated run, and the command that reproduces it, to the report of a failed test."""
     report = yield
-    if not (clusters := _simulated_clusters_of(item)):
-        return report
-    users = item.config.stash[_USERS]
+    clusters, users = _simulated_clusters_of(item), item.config.stash[_USERS]
     for cluster in clusters:
         users.setdefault(cluster, {})[item] = None
-    if report.failed:
+    if report.failed and clusters:
         if timeline := clusters[-1].journal.render():
             report.sections.append(("kvbus timeline", timeline))
         # The run of a shared cluster depends on all tests that have used it.
         tests = list(dict.fromkeys(test for cluster in clusters for test in users[cluster] if test is not item))
         report.sections.append(("kvbus_cluster", f"repeat with: {_repeat_command([*tests, item], clusters[0].seed)}"))
     return report
+
+
+def _simulated_clusters_of(item: pytest.Item) -> list[SimulatedCluster]:
+    clusters = item.config.stash[_TEST].clusters() if _TEST in item.config.stash else []
+    return [cast("SimulatedCluster", each) for each in clusters if hasattr(each, "virtual_time")]
+
+
+def _swept_seed(item: pytest.Item) -> int | None:
+    return cast("Any", item).callspec.params.get(_SEED_FIXTURE) if hasattr(item, "callspec") else None
 
 
 def _repeat_command(tests: Sequence[pytest.Item], seed: int) -> str:
@@ -327,17 +337,6 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
     if _LACKS_TIME_MACHINE in config.stash:
         message = "kvbus: time.time and datetime.now did not follow virtual time; run pip install time-machine"
         terminalreporter.write_line(message, yellow=True)
-
-
-def _marker_settings(request: pytest.FixtureRequest) -> dict[str, object]:
-    marker = request.node.get_closest_marker("kvbus")
-    if marker is None:
-        return {}
-    unknown = [name for name in marker.kwargs if name not in _KNOWN]
-    if unknown or marker.args:
-        argument = unknown[0] if unknown else marker.args[0]
-        raise pytest.UsageError(f"the kvbus marker does not accept {argument!r}; write kvbus({'=…, '.join(_KNOWN)}=…)")
-    return dict(marker.kwargs)
 
 
 def _nodes(settings: object) -> int | Sites:
@@ -406,15 +405,4 @@ def _keyspace(name: str, setting: object, n: int) -> Keyspace:
     if section.typed and "conflicts" in section.model_fields_set:
         raise pytest.UsageError(f"keyspaces[{name!r}] is typed, so it merges concurrent writes; omit conflicts")
     r, w = (min(2, n) if size is None else size for size in (section.r, section.w))
-    return Keyspace(
-        name=name,
-        mode=section.mode,
-        n=n,
-        r=r,
-        w=w,
-        availability=section.availability,
-        conflicts=section.conflicts,
-        placement=section.placement,
-        typed=section.typed,
-        value_bytes=section.value_bytes,
-    )
+    return Keyspace(name=name, n=n, r=r, w=w, **section.model_dump(exclude={"r", "w"}))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import closing, contextmanager
+from itertools import chain
 from math import inf
 from pathlib import Path
 from random import Random
@@ -24,7 +25,7 @@ from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.testing.harness.gateway import Gateway
-from kvbus.testing.harness.random_faults import KINDS, LOST_REPLY, timed_faults
+from kvbus.testing.harness.random_faults import LOST_REPLY, Script, faults_on_timer
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
@@ -33,7 +34,7 @@ from kvbus.testing.recorder import Recorder
 DEFAULT_TIMEOUT_SECONDS = 30.0
 _REBALANCING_SECONDS = 120.0
 """The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
-_RANDOM_DELAYS_MS = (100, 400, 1500)
+_POLL_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
 """The time for which held messages can still arrive after a fault has ended, and clients avoid a failed node."""
 _NO_LOST_REPLIES = "a real cluster cannot lose a reply; run pytest with --kvbus-mode sim"
@@ -86,6 +87,10 @@ class Cluster(ABC):
         names: The names of the initial nodes.
     """
 
+    key = ""
+    """The credentials file of a client with full access, or an empty string if the cluster is not secured."""
+    _fault_kinds: Sequence[str] = ("partition", "hang", "kill", "delay")
+
     def __init__(self, names: Sequence[str]) -> None:
         self.names = list(names)
         self.recorder = Recorder()
@@ -94,7 +99,6 @@ class Cluster(ABC):
         self._opened: list[BlockingOperations | Gateway] = []
         self._recorded = 0
         self._fault_rng = Random(0)
-        self._has_random_faults = False
 
     def __enter__(self) -> Self:
         return self
@@ -133,7 +137,6 @@ class Cluster(ABC):
             The running gateway.
         """
 
-    @abstractmethod
     def async_client(
         self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
     ) -> AsyncClient:
@@ -147,6 +150,7 @@ class Cluster(ABC):
         Returns:
             The client, for use with ``async with``.
         """
+        return AsyncClient.from_url(self.url(name, keyspace=keyspace), deadline_ms=deadline_ms, key=self.key)
 
     @abstractmethod
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
@@ -234,24 +238,15 @@ class Cluster(ABC):
         """
         if not (0 < down_s < inf and 0 < up_s < inf):
             raise ConfigError(f"down_s and up_s must be positive numbers of seconds, not {down_s} and {up_s}")
-        outages = [self.partition(text)]
 
-        def toggle() -> float:
-            if outages:
-                outages.pop().end()
-                return up_s
-            outages.append(self.partition(text))
-            return down_s
+        def outages() -> Script:
+            while True:
+                with self.partition(text):
+                    yield down_s
+                yield up_s
 
-        def end() -> None:
-            self._flaps.remove(fault)
-            stop()
-            for outage in outages:
-                outage.end()
-
-        stop, fault = self._repeat(toggle, down_s), Fault(end)
-        self._flaps.append(fault)
-        return fault
+        self._flaps.append(self._play(outages()))
+        return self._flaps[-1]
 
     def delay(self, text: str, *, ms: int, jitter_ms: int = 0) -> Fault:
         """Delay the messages between nodes without reordering them, as ``kvbus fault delay`` does.
@@ -296,24 +291,20 @@ class Cluster(ABC):
                 ``"delay"``. By default, all are permitted. A real cluster cannot lose a reply, and warns about that.
 
         Raises:
-            ConfigError: A kind is unknown or impossible in this cluster, or the blocks are nested.
+            ConfigError: A kind is unknown, or impossible in this cluster.
             NotConverged: The cluster did not recover.
         """
-        if unknown := [kind for kind in kinds if kind not in KINDS]:
-            raise ConfigError(f"unknown kind of fault {unknown[0]!r}; pass any of {', '.join(map(repr, KINDS))}")
-        if self._has_random_faults:
-            raise ConfigError("random_faults is already active; use one block at a time")
-        impossible = self._impossible_faults()
-        if named := [kind for kind in kinds if kind in impossible]:
-            raise ConfigError(f"{impossible[named[0]]}, or omit {named[0]!r}")
-        if not kinds and LOST_REPLY in impossible:
+        possible = [kind for kind in self._fault_kinds if len(self.names) > 1 or kind not in ("partition", "delay")]
+        if impossible := [kind for kind in kinds if kind not in possible]:
+            raise ConfigError(
+                f"this cluster cannot have the fault {impossible[0]!r}; choose from {', '.join(possible)}"
+            )
+        if not kinds and LOST_REPLY not in possible:
             warnings.warn(f"random_faults omits {LOST_REPLY!r}: {_NO_LOST_REPLIES}", RuntimeWarning, stacklevel=3)
-        self._has_random_faults = True
         try:
-            with self._choose_faults([kind for kind in KINDS if kind in (kinds or KINDS) and kind not in impossible]):
+            with self._play(self._random_script(kinds or possible)):
                 yield
         finally:
-            self._has_random_faults = False
             self._end_faults()
         self.sleep(_SETTLE_SECONDS)
         self._wait(self._describe_recovery, DEFAULT_TIMEOUT_SECONDS)
@@ -557,9 +548,13 @@ class Cluster(ABC):
     @abstractmethod
     def _hang(self, name: str) -> None: ...
 
-    @abstractmethod
     def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
         """Wait until ``problem`` returns no text. On timeout, raise :class:`NotConverged` with its last result."""
+        deadline = self.now() + timeout_s
+        while message := problem():
+            if self.now() >= deadline:
+                raise NotConverged(f"after {timeout_s:g} s: {message}")
+            self.sleep(_POLL_SECONDS)
 
     @abstractmethod
     def _describe_down_links(self) -> str:
@@ -585,34 +580,16 @@ class Cluster(ABC):
         leaderless = [name for name in self.names if self._stats(name).get("cp_groups_without_leader")]
         return f"{', '.join(leaderless)} must still learn of a leader" if leaderless else self._describe_divergence()
 
-    def _impossible_faults(self) -> dict[str, str]:
-        """Return the kinds of random faults that this cluster does not support, each with the reason and the remedy."""
-        needs_peers = ("partition", "delay") if len(self.names) == 1 else ()
-        return {LOST_REPLY: _NO_LOST_REPLIES, **dict.fromkeys(needs_peers, "a single node has no links; add nodes")}
+    def _check(self, name: str) -> None:
+        if name not in self.names:
+            raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
 
-    def _choose_faults(self, kinds: Sequence[str]) -> AbstractContextManager[None]:
-        return timed_faults(kinds, self._fault_rng, self._start_fault)
-
-    def _start_fault(self, kind: str, name: str | None) -> Callable[[], None]:
-        """Start a random fault at the node ``name``, or at any node that is up. Return the function that ends it."""
-        running = [each for each in self.names if self.is_up(each)]
-        if not running:
-            return lambda: None
-        node = name if name is not None and name in running else self._fault_rng.choice(running)
-        sides = f"{node} | {','.join(each for each in self.names if each != node)}"
-        if kind == "kill":
-            self.kill(node)
-            return lambda: self._revive([node])
-        if kind == "delay":
-            return self.delay(sides, ms=self._fault_rng.choice(_RANDOM_DELAYS_MS)).end
-        return (self.hang(node) if kind == "hang" else self.partition(sides)).end
+    def _random_script(self, kinds: Sequence[str]) -> Script:
+        return faults_on_timer(self, kinds, self._fault_rng)
 
     def _end_faults(self) -> None:
         self.heal()
-        self._revive(self.names)
-
-    def _revive(self, names: Iterable[str]) -> None:
-        for name in names:
+        for name in self.names:
             if self.is_up(name):
                 self.resume(name)
             else:
@@ -634,25 +611,27 @@ class Cluster(ABC):
         if self._link_faults.pop(fault, None) is not None:
             self._reapply_link_faults()
 
-    def _repeat(self, action: Callable[[], float], seconds: float) -> Callable[[], None]:
-        """Call ``action`` after ``seconds``, and then after each delay that it returns. Return what stops that."""
-        is_stopped, pool = Event(), ThreadPoolExecutor(1)
+    def _play(self, script: Script) -> Fault:
+        """Run the first step of a script now, and the others in the background until the returned fault ends."""
+        pauses, is_stopped, pool = chain([next(script)], script), Event(), ThreadPoolExecutor(1)
 
-        def run(delay_seconds: float) -> None:
-            while not is_stopped.wait(delay_seconds):
-                delay_seconds = action()
+        def run() -> None:
+            with closing(script):
+                for seconds in pauses:
+                    if is_stopped.wait(seconds):
+                        return
 
         def stop() -> None:
             is_stopped.set()
             pool.shutdown()
             running.result()
 
-        running = pool.submit(run, seconds)
-        return stop
+        running = pool.submit(run)
+        return Fault(stop)
 
     def _end_flaps(self) -> None:
-        for flap in list(self._flaps):
-            flap.end()
+        while self._flaps:
+            self._flaps.pop().end()
 
     def _close_opened(self) -> None:
         self._end_flaps()

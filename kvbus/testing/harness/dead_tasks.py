@@ -3,60 +3,47 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from collections.abc import Generator
 from io import StringIO
 from typing import Any
 
-
-@dataclass
-class TaskDeath:
-    """The exception of a task. It outlives the task, so it must not refer to it.
-
-    Attributes:
-        is_noticed: None until the application uses the dead task. It is then True if the application asked for the
-            result, and False if the application cancelled the task, because it believed that the task was running.
-    """
-
-    description: str = ""
-    is_noticed: bool | None = None
+from kvbus.testing.harness.journal import WARNING, Journal, Line
 
 
 class WatchedTask(asyncio.Task[Any]):
-    """A task that passes its exception to ``on_death`` without retrieving it, so asyncio still logs it."""
+    """A task whose exception is listed in ``journal`` until the application asks for the task's result."""
 
-    def __init__(
-        self, on_death: Callable[[TaskDeath], None], loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
-    ) -> None:
-        self._death, self._on_death = TaskDeath(), on_death
+    def __init__(self, journal: Journal, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> None:
+        self._journal, self._is_noticed = journal, False
+        self._death: Line | None = None
         super().__init__(coroutine, loop=loop, **options)
         self.add_done_callback(WatchedTask._report)
 
     def _report(self) -> None:
-        # A finished task has a stack only if it has raised an exception.
-        if frames := self.get_stack():
+        # A finished task has a stack only if it has raised. Calling exception() would silence asyncio's own report.
+        if not self._is_noticed and (frames := self.get_stack()):
             self.print_stack(limit=0, file=(text := StringIO()))
             error = text.getvalue().splitlines()[1].strip()
-            self._death.description = f"the task {frames[0].f_code.co_qualname} died with {error}"
-            self._on_death(self._death)
+            self._death = self._journal.line(WARNING, f"the task {frames[0].f_code.co_qualname} died with {error}")
+            self._journal.dead_tasks.add(self._death)
 
-    def _record_use(self, *, is_noticed: bool) -> None:
-        if self.done() and self._death.is_noticed is None:
-            self._death.is_noticed = is_noticed
+    def _notice(self) -> None:
+        self._is_noticed = self.done()
+        self._journal.dead_tasks.discard(self._death)
 
     def result(self) -> Any:
-        self._record_use(is_noticed=True)
+        self._notice()
         return super().result()
 
     def exception(self) -> BaseException | None:
-        self._record_use(is_noticed=True)
+        self._notice()
         return super().exception()
 
-    def cancel(self, msg: Any = None) -> bool:
-        if self._death.description:
-            self._record_use(is_noticed=False)
-        return super().cancel(msg)
-
     def __await__(self) -> Generator[Any, None, Any]:
-        self._record_use(is_noticed=True)
+        self._notice()
         return super().__await__()
+
+    def cancel(self, msg: Any = None) -> bool:
+        # An application that cancels a dead task believed that it was running, so the exception stays listed.
+        self._death = None
+        return super().cancel(msg)

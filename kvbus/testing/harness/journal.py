@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import reprlib
-import warnings
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -18,48 +17,44 @@ from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.client.replies import GetReply, HoldsCollection, Outcome, TxnReply
 from kvbus.core.operations import KIND_OF
 from kvbus.errors import ClientError
-from kvbus.testing.harness.dead_tasks import TaskDeath
 
-FAULT, _WARNING, _CALL = "FAULT", "WARNING", ""
+FAULT, WARNING, _CALL = "FAULT", "WARNING", ""
 _LINES_PER_TAG = 30
 """Each tag has its own limit, so a flood of calls cannot push out the faults."""
 _SLOW_SECONDS = 0.1
 
 
-class _Line(NamedTuple):
+class Line(NamedTuple):
+    """One event. Lines sort in the order of their events."""
+
     number: int
     at: float
     tag: str
     text: str
 
 
-class _ShortRepr(reprlib.Repr):
-    """Shortens values, and sorts sets, whose order differs between processes."""
-
-    def repr_bytes(self, value: Any, level: int) -> str:
-        return self.repr_str(value, level)
-
-
-_SHORT_REPR = _ShortRepr()
-_SHORT_REPR.maxstring, _short = 48, _SHORT_REPR.repr
+_SHORT_REPR = reprlib.Repr()
+"""Shortens values, and sorts sets, whose order differs between processes."""
+_SHORT_REPR.maxstring = _SHORT_REPR.maxother = 48
+_short = _SHORT_REPR.repr
 
 
 class Journal:
     """The latest events of one simulated cluster in the current test. ``clock`` returns the virtual time."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self.dead_tasks: list[tuple[_Line, TaskDeath]] = []
+        self.dead_tasks: set[Line] = set()
         self._clock, self._numbers, self._is_recording = clock, count(), False
-        self._lines: defaultdict[str, deque[_Line]] = defaultdict(lambda: deque(maxlen=_LINES_PER_TAG))
+        self._lines: defaultdict[str, deque[Line]] = defaultdict(lambda: deque(maxlen=_LINES_PER_TAG))
         self._in_flight: dict[Operation, tuple[_Client, float]] = {}
+
+    def line(self, tag: str, text: str) -> Line:
+        """Return a line for an event that happens now."""
+        return Line(next(self._numbers), self._clock(), tag, text)
 
     def note(self, tag: str, text: str) -> None:
         """Add a line."""
-        self._lines[tag].append(_Line(next(self._numbers), self._clock(), tag, text))
-
-    def note_dead_task(self, death: TaskDeath) -> None:
-        """Add a line that appears only if the application does not notice the task's exception."""
-        self.dead_tasks.append((_Line(next(self._numbers), self._clock(), _WARNING, death.description), death))
+        self._lines[tag].append(self.line(tag, text))
 
     def watch(self, machine: ClientMachine, name: str) -> None:
         """Record the calls of a client."""
@@ -74,22 +69,14 @@ class Journal:
 
     @contextmanager
     def recording(self) -> Generator[None]:
-        """Forget the earlier tests, and record calls and warnings during the block."""
+        """Forget the earlier tests, and record calls and logged warnings during the block."""
         for collection in (self._lines, self._in_flight, self.dead_tasks):
             collection.clear()
         handler: Any = logging.Handler(logging.WARNING)
-        handler.emit, show_warning = self._note_log_record, warnings.showwarning
-
-        def note_warning(message: Warning | str, category: type[Warning], *place: Any, **options: Any) -> None:
-            # The garbage collector causes a ResourceWarning at a time that the seed does not decide.
-            if category is not ResourceWarning:
-                self.note(_WARNING, f"{category.__name__}: {message}")
-            show_warning(message, category, *place, **options)
-
+        handler.emit = self._note_log_record
         with ExitStack() as stack:
             for kind in (Operation, FutureOperation, BatchOperation):
                 stack.enter_context(patch.object(kind, "settle", self._noting(kind.settle)))
-            stack.enter_context(patch.object(warnings, "showwarning", note_warning))
             logging.root.addHandler(handler)
             stack.callback(logging.root.removeHandler, handler)
             stack.enter_context(patch.object(self, "_is_recording", True))
@@ -97,10 +84,9 @@ class Journal:
 
     def render(self) -> str:
         """Return the timeline. A call appears at the time of its outcome."""
-        deaths = [line for line, death in self.dead_tasks if not death.is_noticed]
-        lines, calls = sorted(chain(deaths[-_LINES_PER_TAG:], *self._lines.values())), self._lines[_CALL]
+        deaths, calls = sorted(self.dead_tasks)[-_LINES_PER_TAG:], self._lines[_CALL]
         rows: list[str] = []
-        for line in lines:
+        for line in sorted(chain(deaths, *self._lines.values())):
             if len(calls) == _LINES_PER_TAG and line is calls[0]:
                 rows.append(f"{'':19}(ordinary calls before this line are omitted)")
             rows.append(f"{line.at:8.3f}  {line.tag:8} {line.text.partition(chr(10))[0]:.200}")
@@ -120,9 +106,9 @@ class Journal:
         return note_and_settle
 
     def _note_log_record(self, record: logging.LogRecord) -> None:
-        # The garbage collector also causes asyncio's reports of forgotten tasks and futures.
+        # The garbage collector causes asyncio's reports of forgotten tasks, at times that the seed does not decide.
         if not (record.name == "asyncio" and any(each in str(record.msg) for each in ("never retrieved", "destroyed"))):
-            self.note(_WARNING, f"{record.name}: {record.getMessage()}")
+            self.note(WARNING, f"{record.name}: {record.getMessage()}")
 
 
 class _Client:

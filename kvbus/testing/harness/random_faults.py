@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Generator, Sequence
 from logging import getLogger
 from random import Random
-from threading import Event
+from typing import TYPE_CHECKING
 
 from kvbus.core.operations import DIRECT_GET, KIND_OF, WRITES
-from kvbus.sim.timeline import Timeline
+from kvbus.testing.harness.journal import FAULT, Journal
 from kvbus.wire.cbor import decode_map
 
+if TYPE_CHECKING:
+    from kvbus.testing.harness.cluster import Cluster
+
+Script = Generator[float, None, None]
+"""A generator that starts and ends faults, and yields the seconds to wait between its steps."""
 LOST_REPLY = "lost_reply"
-KINDS = (LOST_REPLY, "partition", "hang", "kill", "delay")
 _MAX_FAULTS = 4
 _FAULT_SECONDS = (1.0, 10.0)
+_DELAYS_MS = (100, 400, 1500)
 _IN_FLIGHT_SECONDS = 0.006
 """A fault starts this long after its request at most, so it can hit the request, the replication or the reply."""
 _GAP_SHAPE = 0.6
@@ -26,99 +29,73 @@ A third of the faults hit the next request, and one in sixteen comes after a hun
 """
 _AT_RECEIVER_CHANCE = 0.6
 
-StartFault = Callable[[str, str | None], Callable[[], None]]
-"""Starts a fault of a kind at a node, or at a random node, and returns the function that ends the fault."""
 
+class Traffic:
+    """Counts the requests of simulated clients, and loses the replies to the next ``replies_to_lose`` writes."""
 
-class RequestFaults:
-    """Ties the faults of a simulated cluster to the requests of its clients. ``note`` receives each lost reply."""
-
-    def __init__(self, timeline: Timeline, rng: Random, start: StartFault, note: Callable[[str], None]) -> None:
-        self.replies_to_lose = 0
-        self._timeline, self._rng, self._start, self._note = timeline, rng, start, note
+    def __init__(self, journal: Journal) -> None:
+        self.is_counting, self.requests, self.last_receiver = False, 0, ""
+        self.replies_to_lose, self._journal = 0, journal
         self._writes: set[tuple[str, object]] = set()
-        # The kind of each fault to come, and the number of requests that pass before it. It is None outside a block.
-        self._plan: list[tuple[str, int]] | None = None
-        self._is_active = False
-
-    @contextmanager
-    def choosing(self, kinds: Sequence[str]) -> Generator[None]:
-        """Start faults during the block. The caller ends the fault that is active when the block exits."""
-        rng = self._rng
-        self._plan = [(rng.choice(kinds), int(rng.paretovariate(_GAP_SHAPE)) - 1) for _ in range(_MAX_FAULTS)]
-        try:
-            yield
-        finally:
-            self._plan, self._is_active = None, False
 
     def on_request(self, client: str, address: str, body: bytes) -> None:
-        """Count a request that a client sends to a node, and start a fault if one is due."""
-        if not (self._plan or self.replies_to_lose):
-            return
-        request = decode_map(body)
-        is_write = KIND_OF.get(operation := str(request["op"])) in WRITES
-        if self._plan and not (self._is_active or self.replies_to_lose):
-            kind, gap = self._plan[0]
-            if is_write or (kind != LOST_REPLY and (operation in KIND_OF or operation == DIRECT_GET)):
-                self._plan[:1] = [(kind, gap - 1)] if gap else []
-                if not gap:
-                    self._schedule(kind, address.rpartition("/")[2])
-        if is_write and self.replies_to_lose:
+        """Count a request that a client sends to a node."""
+        request = decode_map(body) if self.is_counting or self.replies_to_lose else {}
+        if (operation := str(request.get("op"))) in KIND_OF or operation == DIRECT_GET:
+            self.requests, self.last_receiver = self.requests + 1, address.rpartition("/")[2]
+        if self.replies_to_lose and KIND_OF.get(operation) in WRITES:
             self._writes.add((client, request["id"]))
 
     def loses_reply(self, client: str, body: bytes) -> bool:
         """Return whether a node's reply is lost. Only the acknowledgement of a write can be."""
-        if not self.replies_to_lose:
-            self._writes.clear()
-            return False
-        reply = decode_map(body)
+        reply = decode_map(body) if self.replies_to_lose else {}
         if reply.get("ok") is not True or (client, reply.get("id")) not in self._writes:
             return False
         self.replies_to_lose -= 1
-        self._note(f"a write of {client} is applied, but its reply is lost")
+        self._journal.note(FAULT, f"a write of {client} is applied, but its reply is lost")
         return True
 
-    def _schedule(self, kind: str, receiver: str) -> None:
+
+def faults_on_requests(cluster: Cluster, kinds: Sequence[str], rng: Random, traffic: Traffic) -> Script:
+    """Start each fault while a request is in flight."""
+    traffic.is_counting = True
+    for kind in rng.choices(kinds, k=_MAX_FAULTS):
+        victim = traffic.requests + int(rng.paretovariate(_GAP_SHAPE))
+        # The loss of a reply is arranged before its request is sent.
+        while traffic.requests < (victim - 1 if kind == LOST_REPLY else victim):
+            yield rng.uniform(0, _IN_FLIGHT_SECONDS)
         if kind == LOST_REPLY:
-            self.replies_to_lose += 1
-            return
-        plan, rng, timeline = self._plan, self._rng, self._timeline
-
-        def start() -> None:
-            if self._plan is plan:
-                end_fault = self._start(kind, receiver if rng.random() < _AT_RECEIVER_CHANCE else None)
-                timeline.at(timeline.now + rng.uniform(*_FAULT_SECONDS), lambda: end(end_fault))
-
-        def end(end_fault: Callable[[], None]) -> None:
-            if self._plan is plan:
-                end_fault()
-                self._is_active = False
-
-        self._is_active = True
-        timeline.at(timeline.now + rng.uniform(0, _IN_FLIGHT_SECONDS), start)
+            traffic.replies_to_lose += 1
+            while traffic.replies_to_lose:
+                yield _IN_FLIGHT_SECONDS
+        else:
+            node = traffic.last_receiver if rng.random() < _AT_RECEIVER_CHANCE else rng.choice(cluster.names)
+            yield from _fault(cluster, kind, node, rng)
 
 
-@contextmanager
-def timed_faults(kinds: Sequence[str], rng: Random, start: StartFault) -> Generator[None]:
-    """Start a fault now, and further ones from a thread during the block. A real cluster does not show its requests."""
-    has_exited = Event()
+def faults_on_timer(cluster: Cluster, kinds: Sequence[str], rng: Random) -> Script:
+    """Start a fault now, and each further one after a pause. A real cluster does not show its requests."""
+    for kind in rng.choices(kinds, k=_MAX_FAULTS):
+        node = rng.choice(cluster.names)
+        getLogger("kvbus.testing").warning("starting a random fault of the kind %s at %s", kind, node)
+        yield from _fault(cluster, kind, node, rng)
+        yield rng.uniform(*_FAULT_SECONDS)
 
-    def start_next() -> Callable[[], None]:
-        getLogger("kvbus.testing").warning("starting a random fault of the kind %s", kind := rng.choice(kinds))
-        return start(kind, None)
 
-    def run(end_fault: Callable[[], None]) -> None:
-        for remaining in reversed(range(_MAX_FAULTS)):
-            has_exited.wait(rng.uniform(*_FAULT_SECONDS))
-            end_fault()
-            if not remaining or has_exited.wait(rng.uniform(*_FAULT_SECONDS)):
-                return
-            end_fault = start_next()
-
-    with ThreadPoolExecutor(1) as pool:
-        faults = pool.submit(run, start_next())
-        try:
-            yield
-        finally:
-            has_exited.set()
-    faults.result()
+def _fault(cluster: Cluster, kind: str, node: str, rng: Random) -> Script:
+    """Inject one fault at a node, unless the test has stopped that node."""
+    if node not in cluster.names or not cluster.is_up(node):
+        return
+    seconds = rng.uniform(*_FAULT_SECONDS)
+    sides = f"{node} | {','.join(each for each in cluster.names if each != node)}"
+    if kind == "kill":
+        cluster.kill(node)
+        yield seconds
+        if not cluster.is_up(node):
+            cluster.start(node)
+    elif kind == "delay":
+        with cluster.delay(sides, ms=rng.choice(_DELAYS_MS)):
+            yield seconds
+    else:
+        with cluster.hang(node) if kind == "hang" else cluster.partition(sides):
+            yield seconds

@@ -8,20 +8,18 @@ from random import Random
 from time import monotonic, sleep
 from typing import cast
 
-from kvbus.client import AsyncClient, Client
-from kvbus.client.machine.state_machine import Routing
+from kvbus.client import Client
 from kvbus.client.url import DIRECT_ROUTING
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ClientError, ConfigError
+from kvbus.errors import ClientError
 from kvbus.local.folder import LocalNode
 from kvbus.local.launch import StartError, readiness
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.testing.convergence import digests_converged
-from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
+from kvbus.testing.harness.cluster import Cluster, LinkFault
 from kvbus.testing.harness.gateway import Gateway
 
-_POLL_SECONDS = 0.05
 _ADMIN_DEADLINE_MS = 2000
 _START_SECONDS = 30.0
 _STEADY_SECONDS = 0.5
@@ -61,7 +59,7 @@ class RealCluster(Cluster):
         self._lost: tuple[object, ...] = ()
         self._steady_since = 0.0
         super().__init__(list(self._processes.nodes))
-        self._fault_rng = Random(f"faults {seed}")
+        self.key, self._fault_rng = self._processes.key, Random(f"faults {seed}")
         try:
             self._wait(self._describe_learners, _START_SECONDS)
         except BaseException:
@@ -72,11 +70,6 @@ class RealCluster(Cluster):
     def addresses(self) -> list[str]:
         """The client addresses of the nodes, as ``tcp://host:port``. Use :meth:`url` to keep a client on one node."""
         return [node.client for node in self._processes.nodes.values()]
-
-    @property
-    def key(self) -> str:
-        """The credentials file of a client with full access, or an empty string if the cluster is not secured."""
-        return self._processes.key
 
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that is closed with the cluster. See :meth:`Cluster.client`."""
@@ -104,14 +97,6 @@ class RealCluster(Cluster):
         self._processes.watch(gateway.pid, addresses)
         gateway.wait_listening()
         return gateway
-
-    def async_client(
-        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
-    ) -> AsyncClient:
-        """Open an asyncio client. See :meth:`Cluster.async_client`."""
-        addresses = self._joined_addresses(name)
-        routing: Routing = "topology" if name is None else "direct"
-        return AsyncClient(addresses, keyspace=keyspace, deadline_ms=deadline_ms, routing=routing, key=self.key)
 
     def kill(self, name: str) -> None:
         """Crash a node (SIGKILL)."""
@@ -154,10 +139,8 @@ class RealCluster(Cluster):
             self._processes.close()
 
     def _node(self, name: str) -> LocalNode:
-        node = self._processes.nodes.get(name)
-        if node is None:
-            raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
-        return node
+        self._check(name)
+        return self._processes.nodes[name]
 
     def _joined_addresses(self, name: str | None) -> str:
         return ",".join(self.addresses) if name is None else self._node(name).client
@@ -203,11 +186,7 @@ class RealCluster(Cluster):
 
     def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
         self._steady_since = monotonic()
-        deadline = self._steady_since + timeout_s
-        while message := problem():
-            if monotonic() >= deadline:
-                raise NotConverged(f"after {timeout_s:g} s: {message}")
-            sleep(_POLL_SECONDS)
+        super()._wait(problem, timeout_s)
 
     def _describe_down_links(self) -> str:
         for name in self.names:

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import partial, wraps
+from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from threading import Event
-from typing import Any, NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 
-from kvbus.client import AsyncClient, Client
+from kvbus.client import Client
 from kvbus.client.machine.state_machine import Routing
 from kvbus.client.transport.simulation import SimulatedUrl, Simulation, simulated_urls
 from kvbus.client.url import SIMULATION
@@ -27,9 +26,9 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.convergence import digests_converged
-from kvbus.testing.harness.cluster import Cluster, LinkFault, NotConverged
-from kvbus.testing.harness.journal import FAULT
-from kvbus.testing.harness.random_faults import LOST_REPLY, RequestFaults
+from kvbus.testing.harness.cluster import Cluster, Fault, LinkFault
+from kvbus.testing.harness.journal import FAULT, Journal
+from kvbus.testing.harness.random_faults import LOST_REPLY, Script, Traffic, faults_on_requests
 from kvbus.testing.harness.virtual_time import DEFAULT_LIMIT_SECONDS, VirtualTime
 
 _POLL_SECONDS = 0.05
@@ -39,17 +38,6 @@ _NO_SOCKETS = (
     'mark the test with kvbus(mode="real"), or run pytest with --kvbus-mode real'
 )
 _numbers = count(1)
-Method = TypeVar("Method", bound=Callable[..., object])
-
-
-def _exclusive(method: Method) -> Method:
-    """Make a method that uses the simulator safe to call from any thread."""
-
-    @wraps(method)
-    def run(self: Any, *arguments: object, **options: object) -> object:
-        return self.virtual_time.run_exclusively(partial(method, self, *arguments, **options))
-
-    return cast("Method", run)
 
 
 class SimulatedCluster(Cluster):
@@ -66,6 +54,8 @@ class SimulatedCluster(Cluster):
         clocks: The clocks that show virtual time, as in the ``kvbus`` marker.
     """
 
+    _fault_kinds = (LOST_REPLY, *Cluster._fault_kinds)
+
     def __init__(
         self,
         nodes: int | Sites,
@@ -77,7 +67,6 @@ class SimulatedCluster(Cluster):
         clocks: str = "virtual",
     ) -> None:
         self.seed = seed
-        self.key = ""
         self._url_query = f"{SIMULATION}{next(_numbers)}"
         self._lines: dict[LinkDirection, BadLine] = {}
         self._images: dict[str, MemoryDisk] = {}
@@ -85,14 +74,13 @@ class SimulatedCluster(Cluster):
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
         self.world = World(size, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
-        self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s, clocks)
-        self.journal, self.is_closed = self.virtual_time.journal, False
+        self.journal = Journal(self.now)
+        self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s, clocks, self.journal)
         super().__init__(self.world.names)
+        self._lock, self._traffic = self.virtual_time.lock, Traffic(self.journal)
         self._fault_rng, self._client_numbers = Random(f"faults {seed}"), count(1)
-        note = partial(self.journal.note, FAULT)
-        self._request_faults = RequestFaults(self.world.timeline, self._fault_rng, self._start_fault, note)
         self._noted_link_faults = ""
-        self.world.on_event = lambda name, event: None if name == "network" else note(f"{name} {event}")
+        self.world.on_event = self._note_event
         self.world.settle()
         self._wait(self._describe_learners, _START_SECONDS)
 
@@ -111,12 +99,6 @@ class SimulatedCluster(Cluster):
         """Raise :class:`kvbus.errors.ConfigError`, because a simulated cluster has no sockets."""
         raise ConfigError(_NO_SOCKETS)
 
-    def async_client(
-        self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000
-    ) -> AsyncClient:
-        """Open an asyncio client that runs in virtual time. See :meth:`Cluster.async_client`."""
-        return AsyncClient.from_url(self.url(name, keyspace=keyspace), deadline_ms=deadline_ms)
-
     def url(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE) -> str:
         """Return a URL for which ``from_url`` opens a simulated client. See :meth:`Cluster.url`."""
         if name is not None:
@@ -129,75 +111,64 @@ class SimulatedCluster(Cluster):
         )
         return url
 
-    @_exclusive
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
-        shell = self._open_shell(name, "topology", packing=True)
-        client = SimClient(
-            shell, lambda until: shell.timeline.run(inf, until), keyspace=keyspace, deadline_ms=deadline_ms
-        )
-        client.run_exclusively = self.virtual_time.run_exclusively
+        shell, pass_time = self._open_shell(name, "topology", packing=True), partial(self.virtual_time.run, inf)
+        client = SimClient(shell, pass_time, keyspace=keyspace, deadline_ms=deadline_ms, guard=self._lock)
         self._opened.append(client)
         return cast("Client", client)
 
-    @_exclusive
     def lose_next_reply(self) -> None:
         """Lose the reply to the next write that succeeds. See :meth:`Cluster.lose_next_reply`."""
-        self._request_faults.replies_to_lose += 1
+        self._traffic.replies_to_lose += 1
 
-    @_exclusive
     def kill(self, name: str) -> None:
         """Crash a node as SIGKILL does. Use ``world.lose_power`` to lose unsynced writes as well."""
-        self._check(name)
-        self.world.kill(name)
+        with self._controlling(name):
+            self.world.kill(name)
 
-    @_exclusive
     def stop(self, name: str) -> None:
         """Shut a node down cleanly, and wait until it has exited."""
-        self._check(name)
-        self.world.stop(name)
+        with self._controlling(name):
+            self.world.stop(name)
         self._wait(lambda: f"{name} did not stop" if self.is_up(name) else "", 10.0)
 
-    @_exclusive
     def start(self, name: str) -> None:
         """Start a node that was killed or stopped."""
-        self._check(name)
-        self.world.start(name)
-        self._mark_faulty_peers()
+        with self._controlling(name):
+            self.world.start(name)
+            self._mark_faulty_peers()
 
-    @_exclusive
     def snapshot(self, name: str) -> None:
         """Take an image of a node's whole disk. See :meth:`Cluster.snapshot`."""
-        self._check(name)
-        self._images[name] = self.world.take_image(name)
+        with self._controlling(name):
+            self._images[name] = self.world.take_image(name)
 
-    @_exclusive
     def roll_back(self, name: str) -> None:
         """Return a node's disk to its last snapshot, and start the node. See :meth:`Cluster.roll_back`."""
-        self._check(name)
-        if name not in self._images:
-            raise ConfigError(f"{name} has no snapshot; call snapshot({name!r}) first")
-        self.world.roll_back(name, self._images[name])
-        self._mark_faulty_peers()
+        with self._controlling(name):
+            if name not in self._images:
+                raise ConfigError(f"{name} has no snapshot; call snapshot({name!r}) first")
+            self.world.roll_back(name, self._images[name])
+            self._mark_faulty_peers()
 
     def is_up(self, name: str) -> bool:
         """Return whether a node's process exists, even if it is paused."""
         self._check(name)
         return self.world.processes[name].is_up
 
-    @_exclusive
     def resume(self, name: str) -> None:
         """Resume a paused or hung node."""
-        self.world.resume(name)
+        with self._lock:
+            self.world.resume(name)
 
-    @_exclusive
     def sleep(self, seconds: float) -> None:
         """Advance the virtual time."""
         if not 0 <= seconds < inf:
             raise ValueError(f"sleep takes a number of seconds, not {seconds}")
-        self.world.timeline.run(seconds)
+        self.virtual_time.run(seconds)
 
     def now(self) -> float:
         """Return the virtual time, in seconds."""
@@ -205,40 +176,38 @@ class SimulatedCluster(Cluster):
 
     def close(self) -> None:
         """Withdraw the cluster's URLs. A simulated cluster holds no external resources."""
-        self.is_closed = self.virtual_time.is_closed = True
+        self.virtual_time.is_closed = True
         for url in [url for url in simulated_urls if url.endswith(self._url_query)]:
             del simulated_urls[url]
 
-    @_exclusive
     def _connect(self, name: str | None, routing: Routing, packing: bool) -> Simulation:
         shell = self._open_shell(name, routing, packing=packing)
         rng = Random(self.world.rng.getrandbits(64))
-        return Simulation(_ShellTransport(shell, self), self.now, rng, self.virtual_time.claim_running_loop)
+        return Simulation(
+            _ShellTransport(shell, self.virtual_time), self.now, rng, self.virtual_time.claim_running_loop
+        )
 
     def _open_shell(self, name: str | None, routing: Routing, *, packing: bool) -> ClientShell:
         nodes = [name] if name else self.names
-        shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
+        with self._lock:
+            shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
         client = f"client {next(self._client_numbers)}{f' at {name}' if name else ''}"
         self.journal.watch(shell.machine, client)
-        shell.on_request = partial(self._request_faults.on_request, client)
-        shell.loses_reply = partial(self._request_faults.loses_reply, client)
+        shell.on_request = partial(self._traffic.on_request, client)
+        shell.loses_reply = partial(self._traffic.loses_reply, client)
         return shell
 
-    def _impossible_faults(self) -> dict[str, str]:
-        return {kind: reason for kind, reason in super()._impossible_faults().items() if kind != LOST_REPLY}
+    def _random_script(self, kinds: Sequence[str]) -> Script:
+        return faults_on_requests(self, kinds, self._fault_rng, self._traffic)
 
-    def _choose_faults(self, kinds: Sequence[str]) -> AbstractContextManager[None]:
-        return self._request_faults.choosing(kinds)
-
-    @_exclusive
     def _end_faults(self) -> None:
-        self._request_faults.replies_to_lose = 0
+        self._traffic.replies_to_lose = 0
         super()._end_faults()
 
-    @_exclusive
     def _join(self) -> str:
         name = f"n{len(self.world.names) + 1}"
-        self.world.join(name)
+        with self._lock:
+            self.world.join(name)
         self._wait(lambda: "" if name in self.world.processes else f"{name} is not a member yet", _START_SECONDS)
         return name
 
@@ -248,39 +217,45 @@ class SimulatedCluster(Cluster):
     def _dcs(self) -> Mapping[str, str]:
         return self.world.dcs()
 
-    @_exclusive
     def _apply(self, fault: LinkFault) -> None:
         directions, rule = fault
-        if rule.kind == PARTITION:
-            self.world.cut(directions)
-        else:
-            for direction in directions:
-                line = self._lines.get(direction, BadLine())
-                delayed = replace(line, delay=rule.ms / 1000, jitter=rule.jitter_ms / 1000)
-                self._lines[direction] = delayed if rule.kind == "delay" else replace(line, loss=rule.chance)
-                self.world.rule([direction], self._lines[direction])
-        self._mark_faulty_peers()
-        self._note_link_faults()
+        with self._lock:
+            if rule.kind == PARTITION:
+                self.world.cut(directions)
+            else:
+                for direction in directions:
+                    line = self._lines.get(direction, BadLine())
+                    delayed = replace(line, delay=rule.ms / 1000, jitter=rule.jitter_ms / 1000)
+                    self._lines[direction] = delayed if rule.kind == "delay" else replace(line, loss=rule.chance)
+                    self.world.rule([direction], self._lines[direction])
+            self._mark_faulty_peers()
+            self._note_link_faults()
 
-    @_exclusive
     def _reapply_link_faults(self) -> None:
-        self.world.heal()
-        self._lines.clear()
-        self._mark_faulty_peers()
-        for fault in self._link_faults.values():
-            self._apply(fault)
-        self._note_link_faults()
+        with self._lock:
+            self.world.heal()
+            self._lines.clear()
+            self._mark_faulty_peers()
+            for fault in self._link_faults.values():
+                self._apply(fault)
+            self._note_link_faults()
 
-    @_exclusive
-    def _repeat(self, action: Callable[[], float], seconds: float) -> Callable[[], None]:
-        timeline, is_stopped = self.world.timeline, Event()
+    def _play(self, script: Script) -> Fault:
+        def step() -> None:
+            with self._lock:
+                if (seconds := next(script, None)) is not None:
+                    self.world.timeline.at(self.now() + seconds, step)
 
-        def run() -> None:
-            if not is_stopped.is_set():
-                timeline.at(timeline.now + action(), run)
+        def stop() -> None:
+            with self._lock:
+                script.close()
 
-        timeline.at(timeline.now + seconds, run)
-        return is_stopped.set
+        step()
+        return Fault(stop)
+
+    def _note_event(self, name: str, event: str) -> None:
+        if name != "network":
+            self.journal.note(FAULT, f"{name} {event}")
 
     def _note_link_faults(self) -> None:
         rules = [fault.rule for fault in self._link_faults.values()]
@@ -298,67 +273,63 @@ class SimulatedCluster(Cluster):
                 peers = [processes[receiver].index for sender, receiver in directions if sender == name]
                 process.node.links.faulty_peers = mask_of(peers)
 
-    def _check(self, name: str) -> None:
-        if name not in self.names:
-            raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
+    def _controlling(self, name: str) -> AbstractContextManager[object]:
+        """Check a node's name, and return the lock that keeps other threads out of the simulator."""
+        self._check(name)
+        return self._lock
 
-    @_exclusive
     def _pause(self, name: str) -> None:
-        self._check(name)
-        self.world.pause(name)
+        with self._controlling(name):
+            self.world.pause(name)
 
-    @_exclusive
     def _hang(self, name: str) -> None:
-        self._check(name)
-        self.world.hang(name)
-
-    @_exclusive
-    def _wait(self, problem: Callable[[], str], timeout_s: float) -> None:
-        deadline = self.now() + timeout_s
-        while message := problem():
-            if self.now() >= deadline:
-                raise NotConverged(f"after {timeout_s:g} virtual seconds: {message}")
-            self.sleep(_POLL_SECONDS)
+        with self._controlling(name):
+            self.world.hang(name)
 
     def _describe_down_links(self) -> str:
-        for name in self.names:
-            process = self.world.processes[name]
-            if not process.is_up or process.is_paused:
-                return f"{name} is {'paused' if process.is_up else 'down'}"
-            down = [self.world.name_of(peer) for peer, link in process.peers.items() if not link.is_up]
-            unlinked = [each for each in down if each in self.names]
-            if unlinked:
-                return f"{name} has no link to {', '.join(unlinked)}"
+        with self._lock:
+            for name in self.names:
+                process = self.world.processes[name]
+                if not process.is_up or process.is_paused:
+                    return f"{name} is {'paused' if process.is_up else 'down'}"
+                down = [self.world.name_of(peer) for peer, link in process.peers.items() if not link.is_up]
+                unlinked = [each for each in down if each in self.names]
+                if unlinked:
+                    return f"{name} has no link to {', '.join(unlinked)}"
         return ""
 
     def _stats(self, name: str) -> Mapping[str, object]:
-        return self.world.processes[name].node.stats()
+        with self._lock:
+            return self.world.processes[name].node.stats()
 
     def _describe_divergence(self) -> str:
         keyspaces = self.world.processes[self.names[0]].config.keyspaces
         verdicts = (digests_converged(self.world.digests(name)) for name in keyspaces)
-        return next((verdict.reason for verdict in verdicts if verdict.ok is False), "")
+        with self._lock:
+            return next((verdict.reason for verdict in verdicts if verdict.ok is False), "")
 
 
 class _ShellTransport:
     """The transport of a simulated ``AsyncClient``. The shell sends, receives and expires requests by itself."""
 
-    def __init__(self, shell: ClientShell, cluster: SimulatedCluster) -> None:
-        self.machine, self._shell, self._cluster = shell.machine, shell, cluster
+    def __init__(self, shell: ClientShell, clock: VirtualTime) -> None:
+        self.machine, self._shell, self._clock = shell.machine, shell, clock
 
     def reconcile(self) -> None:
         """Claim the loop again, because it returns to real time after each test, and the client may live longer."""
-        if self._cluster.is_closed and not self._cluster.virtual_time.is_in_use:
+        if self._clock.is_closed and not self._clock.is_in_use:
             self.machine.close()
         elif self.machine.busy:
-            self._cluster.virtual_time.claim_running_loop()
+            self._clock.claim_running_loop()
 
     def transmit(self) -> tuple[()]:
-        self._shell.wake()
+        with self._clock.lock:
+            self._shell.wake()
         return ()
 
     def poll_timeout(self) -> float:
         return _POLL_SECONDS
 
     def close(self) -> None:
-        self._cluster.virtual_time.run_exclusively(self._shell.close)
+        with self._clock.lock:
+            self._shell.close()

@@ -15,22 +15,20 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Generator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from math import inf
 from random import Random
 from stat import S_ISSOCK
 from time import monotonic
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from unittest.mock import patch
 
 from kvbus.errors import ConfigError
 from kvbus.sim.timeline import Timeline
 from kvbus.testing.harness.dead_tasks import WatchedTask
 from kvbus.testing.harness.journal import Journal
-
-T = TypeVar("T")
 
 DEFAULT_LIMIT_SECONDS = 600.0
 _REAL_WAIT_SECONDS = 10.0
@@ -58,44 +56,36 @@ class SimulationStalled(BaseException):
 class VirtualTime:
     """The clock of one simulated cluster, for event loops in the thread that has created the cluster.
 
-    ``clocks`` is the setting of the ``kvbus`` marker.
+    ``clocks`` is the setting of the ``kvbus`` marker. A thread must hold ``lock`` while it uses the simulator.
     """
 
-    def __init__(self, timeline: Timeline, seed: int, limit_seconds: float, clocks: str) -> None:
+    def __init__(self, timeline: Timeline, seed: int, limit_seconds: float, clocks: str, journal: Journal) -> None:
         self.timeline, self.rng, self.limit_seconds = timeline, Random(seed), limit_seconds
-        self.clocks, self.is_closed, self.journal = clocks, False, Journal(lambda: timeline.now)
-        self.thread, self._lock = threading.current_thread(), threading.RLock()
-        self._holder: threading.Thread | None = None
+        self.clocks, self.journal, self.is_closed = clocks, journal, False
+        self.thread, self.lock = threading.current_thread(), threading.RLock()
 
-    def run_exclusively(self, action: Callable[[], T]) -> T:
-        """Run ``action``, which uses the simulator, while no other thread does.
+    def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
+        """Call :meth:`Timeline.run` from any thread.
 
-        The simulator completes the futures of asyncio clients, so their event loop runs the actions of other threads.
+        The simulator completes the futures of asyncio clients, so their event loop runs it on behalf of other threads.
         """
-        result: Future[T] = Future()
-
-        def run_in_loop() -> None:
-            if result.set_running_or_notify_cancel():
-                try:
-                    result.set_result(self._run_locked(action))
-                except BaseException as error:
-                    result.set_exception(error)
-
-        with self._lock:
+        with self.lock:
             loops = [loop for loop, each in _attached.copy().items() if each.has_client and loop.is_running()]
-            if not loops or threading.current_thread() in (self.thread, self._holder):
-                return self._run_locked(action)
-        loops[0].call_soon_threadsafe(run_in_loop)
-        wait([result], _BLOCKED_LOOP_SECONDS)
-        return self._run_locked(action) if result.cancel() else result.result()
+            if not loops or threading.current_thread() is self.thread:
+                return self.timeline.run(seconds, until)
+            end = self.timeline.now + seconds
 
-    def _run_locked(self, action: Callable[[], T]) -> T:
-        with self._lock:
-            holder, self._holder = self._holder, threading.current_thread()
-            try:
-                return action()
-            finally:
-                self._holder = holder
+        def run_the_rest() -> None:
+            with self.lock:
+                self.timeline.run(max(0, end - self.timeline.now), until)
+
+        async def run_in_loop() -> None:
+            run_the_rest()
+
+        try:
+            asyncio.run_coroutine_threadsafe(run_in_loop(), loops[0]).result(_BLOCKED_LOOP_SECONDS)
+        except (TimeoutError, CancelledError):
+            run_the_rest()
 
     @property
     def is_in_use(self) -> bool:
@@ -118,7 +108,7 @@ class VirtualTime:
         loop = asyncio.get_running_loop()
         if loop not in _attached or _attached[loop].clock is not self:
             self._attach(loop)
-        with self._lock:
+        with self.lock:
             _attached[loop].has_client = True
 
     def _attach(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -143,7 +133,10 @@ class VirtualTime:
 
 @contextmanager
 def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[None]:
-    """Offer the result of ``find_clock`` to each event loop that starts running during the block."""
+    """Offer the result of ``find_clock`` to each event loop that starts running during the block.
+
+    Afterwards, all event loops return to real time.
+    """
     run_forever = asyncio.BaseEventLoop.run_forever
 
     def run(loop: asyncio.BaseEventLoop) -> None:
@@ -152,6 +145,7 @@ def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[No
         run_forever(loop)
 
     with ExitStack() as stack:
+        stack.callback(_restore_loops)
         stack.enter_context(patch.object(asyncio.BaseEventLoop, "run_forever", run))
         for backend in _anyio_backends() if "anyio" in sys.modules else ():
             counted = _counting_jobs(backend.run_sync_in_worker_thread)
@@ -185,8 +179,7 @@ def _counting_jobs(run_in_thread: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-def restore_loops() -> None:
-    """Return all event loops to real time."""
+def _restore_loops() -> None:
     while _attached:
         _attached.popitem()[1].restore()
 
@@ -218,7 +211,7 @@ class _VirtualLoop:
             self._noting_callbacks, (loop.call_soon, loop.call_soon_threadsafe)
         )
         self._selector.select = self._select
-        self._task_factory = partial(WatchedTask, clock.journal.note_dead_task)
+        self._task_factory = partial(WatchedTask, clock.journal)
         if loop.get_task_factory() is None:
             loop.set_task_factory(self._task_factory)
 
@@ -286,7 +279,7 @@ class _VirtualLoop:
 
     def _advance(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         started_at = self._timeline.now
-        self.clock.run_exclusively(lambda: self._timeline.run(seconds, until))
+        self.clock.run(seconds, until)
         self._virtual_seconds += self._timeline.now - started_at
         if self._virtual_seconds > self.clock.limit_seconds:
             self._fail(

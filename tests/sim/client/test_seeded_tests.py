@@ -4,7 +4,6 @@ import asyncio
 import logging
 import threading
 import time
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -206,22 +205,26 @@ def test_each_kind_of_fault_occurs_alone_and_the_cluster_recovers(kvbus_cluster,
 
 def test_impossible_faults_are_named(kvbus_cluster_factory):
     cluster = kvbus_cluster_factory(mode="sim", nodes=1)
-    with pytest.raises(ConfigError, match="unknown kind of fault 'crash'"), cluster.random_faults("crash"):
+    with (
+        pytest.raises(ConfigError, match="fault 'crash'; choose from lost_reply, hang, kill"),
+        cluster.random_faults("crash"),
+    ):
         pass
-    with pytest.raises(ConfigError, match="a single node has no links"), cluster.random_faults("partition"):
-        pass
-    with pytest.raises(ConfigError, match="already active"), cluster.random_faults(), cluster.random_faults():
+    with pytest.raises(ConfigError, match="cannot have the fault 'partition'"), cluster.random_faults("partition"):
         pass
 
 
 def test_the_faults_of_real_mode_follow_a_timer(kvbus_cluster, monkeypatch):
     """The methods that a real cluster inherits run against the simulator here."""
-    for name in ("_choose_faults", "_impossible_faults", "lose_next_reply"):
+    for name in ("_random_script", "_play", "_fault_kinds", "lose_next_reply"):
         monkeypatch.setattr(type(kvbus_cluster), name, getattr(Cluster, name))
     monkeypatch.setattr(random_faults, "_FAULT_SECONDS", (0.001, 0.002))
     with pytest.raises(ConfigError, match="cannot lose a reply"):
         kvbus_cluster.lose_next_reply()
-    with pytest.raises(ConfigError, match="cannot lose a reply"), kvbus_cluster.random_faults("lost_reply"):
+    with (
+        pytest.raises(ConfigError, match="cannot have the fault 'lost_reply'"),
+        kvbus_cluster.random_faults("lost_reply"),
+    ):
         pass
     with pytest.warns(RuntimeWarning, match="omits 'lost_reply'"), kvbus_cluster.random_faults():
         assert faults_of(kvbus_cluster)
@@ -230,7 +233,7 @@ def test_the_faults_of_real_mode_follow_a_timer(kvbus_cluster, monkeypatch):
             threading.Event().wait(0.001)
 
 
-def test_the_timeline_marks_what_matters(recwarn, kvbus_cluster):
+def test_the_timeline_marks_what_matters(kvbus_cluster):
     async def main():
         async with kvbus_cluster.async_client("n2") as client:
             await client.put_many({f"k{number}": "v" for number in range(100)})
@@ -247,11 +250,9 @@ def test_the_timeline_marks_what_matters(recwarn, kvbus_cluster):
         client.put("cart", "beer")
         client.incr("post", keyspace="likes")
     logging.getLogger("shop").warning("%d left", 3)
-    warnings.warn("sold out", stacklevel=1)
-    assert str(recwarn.pop().message) == "sold out"
     kvbus_cluster.wait_converged()
     lines = [" ".join(line[10:].split()) for line in asyncio.run(main()).splitlines()]
-    assert [line.partition(" after ")[0] for line in lines[:9]] == [
+    assert [line.partition(" after ")[0] for line in lines[:8]] == [
         "FAULT a write of client 1 at n1 is applied, but its reply is lost",
         "UNKNOWN client 1 at n1: incr bank:wallet by=-5 -> timeout",
         "FAULT network: partition n1 | n2,n3",
@@ -259,7 +260,6 @@ def test_the_timeline_marks_what_matters(recwarn, kvbus_cluster):
         "DEGRADED client 1 at n1: incr likes:post -> 1",
         "FAULT network: healed",
         "WARNING shop: 3 left",
-        "WARNING UserWarning: sold out",
         "(ordinary calls before this line are omitted)",
     ]
     assert lines[-2].startswith("client 2 at n2: put default:k99 b'v' -> ok")

@@ -5,16 +5,12 @@ import random
 import secrets
 from uuid import uuid4
 
-from kvbus.testing.harness.seeded_test import SeededTest
+from kvbus.testing.harness.application import seeded_randomness
 
 
 def draw(seed, name):
-    test = SeededTest(name)
-    test.seed(seed)
-    try:
+    with seeded_randomness(f"{seed} {name}"):
         return (random.random(), uuid4()), (os.urandom(16), secrets.token_bytes(16))
-    finally:
-        test.close()
 
 
 def test_the_seed_and_the_name_decide_everything_but_the_secrets():

@@ -1,24 +1,28 @@
-"""The clocks of the application under test, which agree with virtual time.
+"""The clocks and the randomness of the application under test, which follow the simulation.
 
 time-machine moves the wall clock. It leaves the monotonic clocks alone, so this module replaces them in ``time``.
 """
 
 from __future__ import annotations
 
+import os
+import random
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from inspect import currentframe, isbuiltin
+from time import sleep
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 from kvbus.sim.clock import WALL_EPOCH_MS
 from kvbus.testing.harness.virtual_time import VirtualTime
 
-HAS_TIME_MACHINE = find_spec("time_machine") is not None
 _ON_REAL_TIME = ("asyncio", "hypothesis", "multiprocessing", "subprocess")
 """These packages time real work, such as an event loop in another thread, and would wait forever on a stopped clock."""
 
@@ -42,9 +46,9 @@ class _Replacement:
 
 def _sleep(clock: VirtualTime, seconds: float) -> None:
     """Sleep in real time too, because the test may be waiting for a thread or a process."""
-    _REPLACEMENTS[0].real(seconds)
+    sleep(seconds)
     if threading.current_thread() is clock.thread:
-        clock.run_exclusively(lambda: clock.timeline.run(seconds))
+        clock.run(seconds)
 
 
 def _seconds(clock: VirtualTime) -> float:
@@ -63,10 +67,22 @@ _REPLACEMENTS = (
 
 
 @contextmanager
+def seeded_randomness(seed: str) -> Generator[None]:
+    """Make ``random`` and ``uuid4`` follow ``seed`` during the block."""
+    # Applications bind uuid4 at import, so its source is replaced. All other modules keep the real os.urandom.
+    source = SimpleNamespace(**{**vars(os), "urandom": random.Random(f"uuid {seed}").randbytes})
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(uuid, "os", source))
+        stack.callback(random.setstate, random.getstate())
+        random.seed(f"random {seed}")
+        yield
+
+
+@contextmanager
 def virtual_clocks(clock: VirtualTime) -> Generator[None]:
     """Put the process's clocks on virtual time during the block, except for those that the test has set itself."""
     with ExitStack() as stack:
-        if HAS_TIME_MACHINE:
+        if find_spec("time_machine") is not None:
             _move_wall_clock(stack, clock)
         if (freezegun := sys.modules.get("freezegun")) is not None:
             _outlast_freezegun(stack, type(freezegun.freeze_time()))
