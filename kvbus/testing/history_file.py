@@ -8,11 +8,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from kvbus.errors import HistoryError
 from kvbus.system.text_files import decoded
-from kvbus.testing.history import History, Kind, Operation, Outcome
+from kvbus.testing.history import History, Operation
 
 VERSION = 1
 _MAX_SECONDS = 1e12
@@ -153,7 +153,7 @@ def _operations(objects: Iterable[tuple[str, object]]) -> Iterator[Operation]:
 def _operation(item: object) -> Operation:
     if not isinstance(item, dict):
         raise HistoryError("an operation must be an object, as in " + _EXAMPLE)
-    fields = {
+    fields: dict[str, Any] = {
         name: _coerce_integer(name, value)
         for name, value in cast("dict[str, object]", item).items()
         if value is not None
@@ -163,24 +163,9 @@ def _operation(item: object) -> Operation:
             raise HistoryError(f"{name} is missing; an operation needs at least " + _EXAMPLE)
     for name, value in fields.items():
         _check_type(name, value)
-    found = cast("list[str] | None", fields.get("found"))
-    return Operation(
-        client=cast("int", fields["client"]),
-        op=cast("Kind", fields["op"]),
-        key=cast("str", fields["key"]),
-        start=cast("float", fields["start"]),
-        end=cast("float | None", fields.get("end")),
-        outcome=cast("Outcome", fields.get("outcome", "unknown")),
-        value=cast("str | None", fields.get("value")),
-        found=None if found is None else tuple(found),
-        rev=cast("int | None", fields.get("rev")),
-        expected=cast("int | None", fields.get("expected")),
-        element=cast("str | None", fields.get("element")),
-        degraded=cast("bool", fields.get("degraded", False)),
-        error=cast("str | None", fields.get("error")),
-        node=cast("str | None", fields.get("node")),
-        final=cast("bool", fields.get("final", False)),
-    )
+    if "found" in fields:
+        fields["found"] = tuple(fields["found"])
+    return Operation(**fields)
 
 
 def _coerce_integer(name: str, value: object) -> object:

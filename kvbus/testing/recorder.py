@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from math import inf, nextafter
 from threading import Lock
 from typing import TypedDict, Unpack
@@ -49,8 +50,7 @@ class Recorder:
     def __init__(self, header: Mapping[str, object] | None = None) -> None:
         self._header = dict(header or {})
         self._operations: list[Operation] = []
-        # The request fields of the operations that are in flight.
-        self._in_flight: dict[int, RequestFields] = {}
+        self._in_flight: set[int] = set()
         self._now = -inf
         self._lock = Lock()
 
@@ -74,7 +74,7 @@ class Recorder:
             operation = Operation(client=client, op=op, key=key, start=self._next_timestamp(at), **request)
             number = len(self._operations)
             self._operations.append(operation)
-            self._in_flight[number] = request
+            self._in_flight.add(number)
             return number
 
     def end(
@@ -102,22 +102,11 @@ class Recorder:
             HistoryError: The operation is not in flight, or the fields are inconsistent.
         """
         with self._lock:
-            request = self._in_flight.get(number)
-            if request is None:
+            if number not in self._in_flight:
                 raise HistoryError(f"operation {number} is not in flight; end each operation once, with begin's number")
-            invoked = self._operations[number]
-            operation = Operation(
-                client=invoked.client,
-                op=invoked.op,
-                key=invoked.key,
-                start=invoked.start,
-                end=self._next_timestamp(at),
-                outcome=outcome,
-                found=None if found is None else tuple(found),
-                **request,
-                **reply,
-            )
-            del self._in_flight[number]
+            values, end = None if found is None else tuple(found), self._next_timestamp(at)
+            operation = replace(self._operations[number], end=end, outcome=outcome, found=values, **reply)
+            self._in_flight.remove(number)
             self._operations[number] = operation
             return operation
 

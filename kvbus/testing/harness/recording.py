@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Self, TypeVar, Unpack, cast
+from typing import Any, Self, TypeVar, Unpack, cast
 
 from kvbus.client.api.options import CasOptions, ReadOptions, WriteOptions
 from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.errors import ClientError
-from kvbus.testing.history import Outcome
+from kvbus.testing.history import Kind, Outcome
 from kvbus.testing.recorder import Recorder
 
 _SEPARATOR = b"\x1f"
@@ -61,9 +61,7 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        operation = self._recorder.begin(
-            self._clock(), self._number, "put", _text(key), value=_text(value), node=self._node
-        )
+        operation = self._begin("put", key, value=_text(value))
         return self._call_and_record(operation, lambda: self.client.put(key, value, ctx=ctx, **options))
 
     def get(self, key: Text, *, final: bool = False, **options: Unpack[ReadOptions]) -> GetReply:
@@ -77,7 +75,7 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        operation = self._recorder.begin(self._clock(), self._number, "get", _text(key), node=self._node, final=final)
+        operation = self._begin("get", key, final=final)
         return self._call_and_record(
             operation, lambda: self.client.get(key, **options), found=lambda reply: reply.values
         )
@@ -93,7 +91,7 @@ class RecordingClient:
         Returns:
             The client's reply.
         """
-        operation = self._recorder.begin(self._clock(), self._number, "delete", _text(key), node=self._node)
+        operation = self._begin("delete", key)
         return self._call_and_record(operation, lambda: self.client.delete(key, ctx=ctx, **options))
 
     def cas(self, key: Text, value: Text | None, *, rev: int | None, **options: Unpack[CasOptions]) -> PutReply:
@@ -109,9 +107,7 @@ class RecordingClient:
             The client's reply.
         """
         text = None if value is None else _text(value)
-        operation = self._recorder.begin(
-            self._clock(), self._number, "cas", _text(key), value=text, expected=rev, node=self._node
-        )
+        operation = self._begin("cas", key, value=text, expected=rev)
         return self._call_and_record(operation, lambda: self.client.cas(key, value, rev=rev, **options))
 
     def add(self, key: Text, element: Text, **options: Unpack[WriteOptions]) -> PutReply:
@@ -125,9 +121,7 @@ class RecordingClient:
         Returns:
             The reply to the write.
         """
-        operation = self._recorder.begin(
-            self._clock(), self._number, "add", _text(key), element=_text(element), node=self._node
-        )
+        operation = self._begin("add", key, element=_text(element))
 
         def union(siblings: list[bytes]) -> bytes:
             return _SEPARATOR.join(sorted({*_elements(siblings), _bytes(element)}))
@@ -145,7 +139,7 @@ class RecordingClient:
         Returns:
             The sorted elements.
         """
-        operation = self._recorder.begin(self._clock(), self._number, "read", _text(key), node=self._node, final=final)
+        operation = self._begin("read", key, final=final)
         reply = self._call_and_record(
             operation, lambda: self.client.get(key, **options), found=lambda reply: _elements(reply.values)
         )
@@ -162,6 +156,9 @@ class RecordingClient:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+    def _begin(self, kind: Kind, key: Text, **request: Any) -> int:
+        return self._recorder.begin(self._clock(), self._number, kind, _text(key), node=self._node, **request)
 
     def _call_and_record(
         self, operation: int, call: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None
