@@ -59,8 +59,8 @@ class Traffic:
 def faults_on_requests(cluster: Cluster, kinds: Sequence[str], rng: Random, traffic: Traffic) -> Script:
     """Start each fault while a request is in flight."""
     traffic.is_counting = True
-    for kind in rng.choices(kinds, k=_MAX_FAULTS):
-        victim = traffic.requests + int(rng.paretovariate(_GAP_SHAPE))
+    for kind, gap in [(rng.choice(kinds), int(rng.paretovariate(_GAP_SHAPE))) for _ in range(_MAX_FAULTS)]:
+        victim = traffic.requests + gap
         # The loss of a reply is arranged before its request is sent.
         while traffic.requests < (victim - 1 if kind == LOST_REPLY else victim):
             yield rng.uniform(0, _IN_FLIGHT_SECONDS)

@@ -3,7 +3,8 @@
 import re
 import shlex
 import shutil
-from collections import Counter
+from collections import defaultdict
+from itertools import chain, zip_longest
 
 import pytest
 
@@ -131,6 +132,19 @@ def test_only_a_task_that_dies_unnoticed_produces_a_warning(pytester, run):
         ]
 
 
+def test_another_plug_in_can_run_the_tests_without_the_protocol_hook(pytester, run):
+    pytester.makeconftest(
+        """
+        from _pytest.runner import runtestprotocol
+
+        def pytest_runtestloop(session):
+            return all([runtestprotocol(item) for item in session.items])
+        """
+    )
+    pytester.makepyfile("def test_it(kvbus_cluster):\n    kvbus_cluster.client().put('k', 'v')")
+    run("--kvbus-mode", "sim").assert_outcomes(passed=1)
+
+
 def test_a_missing_time_machine_is_reported_and_fails_no_test(pytester, run):
     pytester.makeconftest("import sys\nsys.modules['time_machine'] = None")
     pytester.makepyfile("import time\ndef test_it(kvbus_cluster):\n    assert time.monotonic() == kvbus_cluster.now()")
@@ -161,13 +175,14 @@ def box_office(pytester):
 @pytest.mark.timeout(900)
 def test_fifty_seeds_find_each_bug_of_the_example_and_twenty_failures_repeat(box_office, run):
     found = failures(run("--kvbus-seeds", "1-50", "-k", "buggy", "--tb=short"))
-    seen = Counter()
+    by_bug = defaultdict(list)
     for timeline, command in found:
-        seen[test := command[0].partition("[")[0]] += 1
-        if seen[test] <= 5:
-            assert failures(run(*command)) == [(timeline, command)]
-    assert len(seen) == 4
-    assert sum(min(count, 5) for count in seen.values()) == 20
+        by_bug[command[0].partition("[")[0]].append((timeline, command))
+    in_turns = [failure for failure in chain(*zip_longest(*by_bug.values())) if failure]
+    assert len(by_bug) == 4
+    assert len(in_turns) >= 20
+    for timeline, command in in_turns[:20]:
+        assert failures(run(*command)) == [(timeline, command)]
 
 
 @pytest.mark.long

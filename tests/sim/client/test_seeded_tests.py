@@ -155,6 +155,26 @@ async def test_a_thread_for_which_the_loop_blocks_still_gets_its_reply(kvbus_clu
             assert pool.submit(kvbus_cluster.client().get, "k").result(10).value == b"v"
 
 
+@pytest.mark.asyncio
+async def test_a_worker_thread_can_advance_the_time_of_an_asyncio_client(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        await client.ping()
+        started_at, reply = kvbus_cluster.now(), client.put("k", "v")
+        await asyncio.to_thread(kvbus_cluster.sleep, 2)
+        assert reply.done()
+        assert kvbus_cluster.now() == pytest.approx(started_at + 2)
+
+
+@pytest.mark.asyncio
+async def test_a_timer_from_before_the_cluster_keeps_its_remaining_time(kvbus_cluster_factory):
+    timer = asyncio.get_running_loop().create_future()
+    timer.get_loop().call_later(20, timer.set_result, None)
+    cluster = kvbus_cluster_factory(mode="sim", nodes=1, time_limit_s=30)
+    started_at = cluster.now()
+    await timer
+    assert 0 < cluster.now() - started_at <= 20
+
+
 def test_an_idle_socket_is_named(kvbus_cluster):
     async def main():
         async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0), kvbus_cluster.async_client() as client:
