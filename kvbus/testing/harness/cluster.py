@@ -25,7 +25,7 @@ from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.testing.harness.gateway import Gateway
-from kvbus.testing.harness.random_faults import LOST_REPLY, Script, faults_on_timer
+from kvbus.testing.harness.random_faults import FAULT_SECONDS, LOST_REPLY, Script, faults_on_timer
 from kvbus.testing.harness.recording import RecordingClient
 from kvbus.testing.history import History
 from kvbus.testing.history_file import write_history
@@ -35,6 +35,7 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 _REBALANCING_SECONDS = 120.0
 """The timeout for rebalancing, which runs in the background and is slow on a busy machine."""
 _POLL_SECONDS = 0.05
+_RANDOM_DELAYS_MS = (100, 400, 1500)
 _SETTLE_SECONDS = 1.0
 """The time for which held messages can still arrive after a fault has ended, and clients avoid a failed node."""
 _NO_LOST_REPLIES = "a real cluster cannot lose a reply; run pytest with --kvbus-mode sim"
@@ -585,7 +586,25 @@ class Cluster(ABC):
             raise ConfigError(f"no node {name!r}; there are: {', '.join(self.names)}")
 
     def _random_script(self, kinds: Sequence[str]) -> Script:
-        return faults_on_timer(self, kinds, self._fault_rng)
+        return faults_on_timer(self._node_fault, self.names, kinds, self._fault_rng)
+
+    def _node_fault(self, kind: str, node: str) -> Script:
+        """Inject one random fault at a node, unless the test has stopped that node."""
+        if node not in self.names or not self.is_up(node):
+            return
+        seconds = self._fault_rng.uniform(*FAULT_SECONDS)
+        sides = f"{node} | {','.join(each for each in self.names if each != node)}"
+        if kind == "kill":
+            self.kill(node)
+            yield seconds
+            if not self.is_up(node):
+                self.start(node)
+        elif kind == "delay":
+            with self.delay(sides, ms=self._fault_rng.choice(_RANDOM_DELAYS_MS)):
+                yield seconds
+        else:
+            with self.hang(node) if kind == "hang" else self.partition(sides):
+                yield seconds
 
     def _end_faults(self) -> None:
         self.heal()

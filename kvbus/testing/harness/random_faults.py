@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from logging import getLogger
 from random import Random
-from typing import TYPE_CHECKING
 
 from kvbus.core.operations import DIRECT_GET, KIND_OF, WRITES
 from kvbus.testing.harness.journal import FAULT, Journal
 from kvbus.wire.cbor import decode_map
 
-if TYPE_CHECKING:
-    from kvbus.testing.harness.cluster import Cluster
-
 Script = Generator[float, None, None]
 """A generator that starts and ends faults, and yields the seconds to wait between its steps."""
+Inject = Callable[[str, str], Script]
+"""Returns the script of one fault, given its kind and its node."""
 LOST_REPLY = "lost_reply"
 _MAX_FAULTS = 4
-_FAULT_SECONDS = (1.0, 10.0)
-_DELAYS_MS = (100, 400, 1500)
+FAULT_SECONDS = (1.0, 10.0)
 _IN_FLIGHT_SECONDS = 0.006
 """A fault starts this long after its request at most, so it can hit the request, the replication or the reply."""
 _GAP_SHAPE = 0.6
@@ -56,7 +53,9 @@ class Traffic:
         return True
 
 
-def faults_on_requests(cluster: Cluster, kinds: Sequence[str], rng: Random, traffic: Traffic) -> Script:
+def faults_on_requests(
+    inject: Inject, nodes: Sequence[str], kinds: Sequence[str], rng: Random, traffic: Traffic
+) -> Script:
     """Start each fault while a request is in flight."""
     traffic.is_counting = True
     for kind, gap in [(rng.choice(kinds), int(rng.paretovariate(_GAP_SHAPE))) for _ in range(_MAX_FAULTS)]:
@@ -69,33 +68,14 @@ def faults_on_requests(cluster: Cluster, kinds: Sequence[str], rng: Random, traf
             while traffic.replies_to_lose:
                 yield _IN_FLIGHT_SECONDS
         else:
-            node = traffic.last_receiver if rng.random() < _AT_RECEIVER_CHANCE else rng.choice(cluster.names)
-            yield from _fault(cluster, kind, node, rng)
+            node = traffic.last_receiver if rng.random() < _AT_RECEIVER_CHANCE else rng.choice(nodes)
+            yield from inject(kind, node)
 
 
-def faults_on_timer(cluster: Cluster, kinds: Sequence[str], rng: Random) -> Script:
+def faults_on_timer(inject: Inject, nodes: Sequence[str], kinds: Sequence[str], rng: Random) -> Script:
     """Start a fault now, and each further one after a pause. A real cluster does not show its requests."""
     for kind in rng.choices(kinds, k=_MAX_FAULTS):
-        node = rng.choice(cluster.names)
+        node = rng.choice(nodes)
         getLogger("kvbus.testing").warning("starting a random fault of the kind %s at %s", kind, node)
-        yield from _fault(cluster, kind, node, rng)
-        yield rng.uniform(*_FAULT_SECONDS)
-
-
-def _fault(cluster: Cluster, kind: str, node: str, rng: Random) -> Script:
-    """Inject one fault at a node, unless the test has stopped that node."""
-    if node not in cluster.names or not cluster.is_up(node):
-        return
-    seconds = rng.uniform(*_FAULT_SECONDS)
-    sides = f"{node} | {','.join(each for each in cluster.names if each != node)}"
-    if kind == "kill":
-        cluster.kill(node)
-        yield seconds
-        if not cluster.is_up(node):
-            cluster.start(node)
-    elif kind == "delay":
-        with cluster.delay(sides, ms=rng.choice(_DELAYS_MS)):
-            yield seconds
-    else:
-        with cluster.hang(node) if kind == "hang" else cluster.partition(sides):
-            yield seconds
+        yield from inject(kind, node)
+        yield rng.uniform(*FAULT_SECONDS)

@@ -198,7 +198,7 @@ class SimulatedCluster(Cluster):
         return shell
 
     def _random_script(self, kinds: Sequence[str]) -> Script:
-        return faults_on_requests(self, kinds, self._fault_rng, self._traffic)
+        return faults_on_requests(self._node_fault, self.names, kinds, self._fault_rng, self._traffic)
 
     def _end_faults(self) -> None:
         self._traffic.replies_to_lose = 0

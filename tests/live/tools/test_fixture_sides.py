@@ -154,5 +154,5 @@ def test_simulated_cluster_names_the_mode_that_a_call_needs(cluster):
 
 
 def test_factory_names_an_unknown_setting(kvbus_cluster_factory):
-    with pytest.raises(pytest.UsageError, match="no setting 'node'"):
+    with pytest.raises(pytest.UsageError, match="does not accept 'node'"):
         kvbus_cluster_factory(node=3)

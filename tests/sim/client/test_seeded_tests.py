@@ -18,7 +18,7 @@ from hypothesis import given, settings, strategies
 from kvbus import ConfigError, Conflict, RequestTimeout
 from kvbus.sim.clock import WALL_EPOCH_MS
 from kvbus.testing import Cluster
-from kvbus.testing.harness import random_faults, virtual_time
+from kvbus.testing.harness import virtual_time
 from kvbus.testing.harness.virtual_time import SimulationStalled
 
 KEYSPACES = {"bank": {"mode": "cp", "placement": "one"}, "likes": {"typed": True}}
@@ -238,7 +238,8 @@ def test_the_faults_of_real_mode_follow_a_timer(kvbus_cluster, monkeypatch):
     """The methods that a real cluster inherits run against the simulator here."""
     for name in ("_random_script", "_play", "_fault_kinds", "lose_next_reply"):
         monkeypatch.setattr(type(kvbus_cluster), name, getattr(Cluster, name))
-    monkeypatch.setattr(random_faults, "_FAULT_SECONDS", (0.001, 0.002))
+    for module in ("cluster", "random_faults"):
+        monkeypatch.setattr(f"kvbus.testing.harness.{module}.FAULT_SECONDS", (0.001, 0.002))
     with pytest.raises(ConfigError, match="cannot lose a reply"):
         kvbus_cluster.lose_next_reply()
     with (
