@@ -59,7 +59,7 @@ if TYPE_CHECKING:
         WrongType,
     )
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "AsyncClient",
