@@ -27,16 +27,19 @@ class Probation:
     Attributes:
         failures: The number of outages that have not been forgotten.
         until: The end of the probation. It is inf during an outage, because only the time of working counts.
+        failed_at: The start of the latest outage.
     """
 
     failures: int = 0
     until: float = -inf
+    failed_at: float = -inf
 
     def record_failure(self, now: float) -> None:
         """Record that an outage has begun or continues."""
         if self.until < inf:
             forgotten = int(max(0.0, now - self.until) / _FORGET_SECONDS) if self.failures else 0
             self.failures, self.until = min(max(self.failures - forgotten, 0) + 1, _MAX_FAILURES), inf
+            self.failed_at = now
 
     def record_recovery(self, now: float) -> None:
         """Record that the member works."""

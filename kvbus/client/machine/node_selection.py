@@ -173,6 +173,11 @@ class NodeLinks:
             self.review_at = min((self.review_at, *reasons.values()))
         best = min(self._ranks.values(), default=Reason.NONE)
         self._best = {address: None for address, rank in self._ranks.items() if rank == best}
+        if Reason.PROBATION in best:
+            # An outage of the whole cluster puts every node on probation, which must not hide one that keeps failing.
+            failed_at = {address: self.nodes[address].probation.failed_at for address in self._best}
+            latest = max(failed_at.values())
+            self._best = {address: None for address, at in failed_at.items() if at < latest} or self._best
         self._usable = self._best if best < Reason.BACKOFF else {}
 
     def rank(self, address: str | None, now: float) -> Reason:

@@ -35,6 +35,15 @@ def test_usual_order_applies_if_all_nodes_are_on_probation():
     assert machine.links.is_usable(A, 0.0)
 
 
+def test_node_that_has_failed_last_is_avoided_if_all_nodes_are_on_probation():
+    links = NodeLinks([A, B, C])
+    for now, address in [(0.0, A), (0.0, B), (0.0, C), (5.0, B)]:
+        links.set(address, LinkState.UP)
+        links.record_failure(address, now)
+        links.record_recovery(address, now)
+    assert {links.choose([A, B, C], index, 6.0) for index in range(3)} == {A, C}
+
+
 @pytest.mark.parametrize("reason", list(Reason))
 def test_each_reason_makes_a_node_the_last_resort(reason):
     links = NodeLinks([A, B, C])
