@@ -19,6 +19,7 @@ from kvbus.core.change_log import ChangedKeys
 from kvbus.core.columns import pack_full_column, unpack_full_column
 from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace, key_range, partition_of_key
 from kvbus.core.operations import in_scope
+from kvbus.core.quorum import majority
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import switch as changes
@@ -302,6 +303,10 @@ class SwitchHandler:
 
     def _confirm(self, copy: _Copy, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
         """Report the freeze that this node confirms. The node acts only on documents that are on its disk."""
+        topology, links = self._context.topology, self._context.links
+        if (links.reachable() & topology.member_mask).bit_count() < majority(topology.member_mask):
+            # A freeze would wait for this node until its time is up.
+            raise NoQuorum("a switch needs every member, and this node cannot reach a majority of them")
         return {
             "epoch": self._context.topology.epoch,
             "frozen_in": copy.switch.frozen_in,

@@ -313,7 +313,7 @@ def test_member_that_misses_the_freeze_stops_the_switch():
         world.partition("n3")
         world.timeline.at(world.timeline.now + 2, lambda: request(replies, "put", key=b"alone", value=b"v"))
 
-    with pytest.raises(NoQuorum, match="n3 has not confirmed"):
+    with pytest.raises(NoQuorum, match=r"n3: .* cannot reach a majority"):
         switch(world, {"freeze": isolate})
     world.heal()
     world.timeline.run(5)
@@ -542,3 +542,16 @@ def test_log_says_that_the_removed_records_belong_to_the_mode_before_a_switch():
     world.timeline.run(1)
     logged = [fields for _, _, event, fields in world.trace.events if event == "dropped_keyspace_removed"]
     assert logged == [{"keyspace": "default", "cause": "switched", "mode": "ap", "generation": 0}] * 3
+
+
+def test_member_that_has_lost_its_links_cancels_the_switch_before_the_pause():
+    world = cluster("ap")
+
+    def block(command):
+        world.firewall([("n2", "n1"), ("n2", "n3")])
+        command.stall(3)
+
+    command = Command(world, {"track": block})
+    with pytest.raises(NoQuorum, match=r"n2: .* cannot reach a majority"):
+        command.finish()
+    assert "freeze" not in command.phases
