@@ -25,7 +25,7 @@ MUTANTS = [
         "direct-get-from-deposed-leader",
         "a client accepts a leader's value although a follower reports a newer term",
         partial(replace_function, _add_response, _add_response_of_any_term),
-        test=f"{_TESTS}::test_history_is_linearizable_while_a_deposed_leader_believes_that_it_leads",
+        test=f"{_TESTS}::test_value_of_a_deposed_leader_is_not_accepted",
     ),
     Mutant(
         "direct-get-counts-rebuilding-replica",

@@ -9,6 +9,7 @@ from kvbus.client.api import requests
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.machine.direct_gets import DirectGets
+from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError, RequestTimeout, WrongType
@@ -178,6 +179,13 @@ def test_replica_that_missed_a_touch_causes_a_fallback_which_is_counted_once():
     assert world.counted_gets("ap") == counted + 5
 
 
+@pytest.fixture
+def late_reports(monkeypatch):
+    """Clients stay with a deposed leader, as they do until its peers' reports reach them."""
+    monkeypatch.setattr(NodeLinks, "avoid_exactly", lambda *arguments: None)
+
+
+@pytest.mark.usefixtures("late_reports")
 def test_value_of_a_deposed_leader_is_not_accepted():
     world = Cluster("cp")
     client, deposed = world.connect(), world.leader()
@@ -190,8 +198,10 @@ def test_value_of_a_deposed_leader_is_not_accepted():
     world.timeline.at(world.timeline.now + 0.1, world.heal)
     world.timeline.at(world.timeline.now + 0.1, lambda: world.processes[deposed].run_clock_at(1.0))
     assert client.get(b"k").value == b"new"
+    assert ("direct_get", deposed) in zip(world.ops[1:], world.receivers[1:], strict=True)
 
 
+@pytest.mark.usefixtures("late_reports")
 def test_history_is_linearizable_while_a_deposed_leader_believes_that_it_leads():
     leader = Cluster("cp").owners("default", b"k")[0]
     faults = (

@@ -203,6 +203,7 @@ def test_explain_names_the_corrupt_replica() -> None:
     assert states == {"n1": "damaged", "n2": "answered", "n3": "answered"}
 
 
+@pytest.mark.usefixtures("no_anti_entropy")
 def test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_restart() -> None:
     world = settled_world(3, seed=1, partitions=4)
     disk = world.processes["n1"].disk
@@ -214,9 +215,11 @@ def test_dot_of_a_write_rejected_by_a_full_disk_is_not_reused_after_a_clean_rest
     disk.capacity_bytes = None
     world.stop("n1")
     world.timeline.run(10.0)
-    world.partition("n1 | n2,n3")
     world.start("n1")
+    # A node continues its epochs only after its peers have confirmed that it was not rolled back.
     world.timeline.run(2.0)
+    world.partition("n1 | n2,n3")
+    world.timeline.run(2.5)
     with world.client("n1") as client:
         client.put(KEY, b"2", ctx=seen)
     world.heal()
