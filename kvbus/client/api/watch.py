@@ -314,9 +314,7 @@ class WatchState:
                 return False
             self._deleted.pop(key, None)
             if not count:
-                self._deleted[key] = reply.ctx or known
-                if len(self._deleted) > _MAX_DELETED_KEYS:
-                    del self._deleted[next(iter(self._deleted))]
+                self._remember_deletion(key, reply.ctx or known)
         if count:
             self._tokens[key] = token
         else:
@@ -331,8 +329,18 @@ class WatchState:
         The watch never delivered the key. However, the caller may know the key from its own requests, and may be
         waiting for it to disappear.
         """
-        if not (_value_count(reply) or key in self._tokens or (reply.ctx and reply.ctx == self._deleted.get(key))):
-            self.pending.append(_change(key, reply))
+        if _value_count(reply) or key in self._tokens:
+            return
+        if reply.ctx:
+            if key in self._deleted and self._is_behind(reply, self._deleted[key], is_deleted=True):
+                return
+            self._remember_deletion(key, reply.ctx)
+        self.pending.append(_change(key, reply))
+
+    def _remember_deletion(self, key: bytes, ctx: bytes) -> None:
+        self._deleted[key] = ctx
+        if len(self._deleted) > _MAX_DELETED_KEYS:
+            del self._deleted[next(iter(self._deleted))]
 
     def _is_behind(self, reply: GetReply, known: bytes, *, is_deleted: bool) -> bool:
         if reply.ctx == known:
