@@ -95,6 +95,9 @@ class KnownLimits:
         if topology.witnesses and self._how in _PARTIAL and self._led_at:
             # The victim and the witness may have acknowledged writes that no other replica has.
             return True
+        if len(self._world.members()) == 2:
+            # The other member is no majority.
+            return True
         return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
 
     def is_second_loss(self) -> bool:
