@@ -6,6 +6,7 @@ from copy import deepcopy
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology import features
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import KEYS, end_moves
 from tests.sim.node_requests import ask, order, refusal
@@ -82,7 +83,9 @@ def test_voters_and_the_learners_of_an_earlier_release_form_one_group(monkeypatc
 
 
 @pytest.mark.parametrize("is_restored", [False, True], ids=["emptied", "restored"])
-def test_directory_from_before_the_keyspace_does_not_vote_a_write_away(is_restored):
+def test_directory_from_before_the_keyspace_does_not_vote_a_write_away(is_restored, monkeypatch):
+    # Peers of earlier versions remember no positions, so they cannot reveal the rollback.
+    monkeypatch.delitem(features.FEATURES, features.POSITIONS)
     world = settled_world(3, seed=1, partitions=1)
     order(world, "n1", "keyspace", name="first")
     world.timeline.run(1)
