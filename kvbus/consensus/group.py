@@ -327,7 +327,8 @@ class Group:
         leader_state = self.leader_state
         if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
-        leader_state.begin_transfer(target, now + self._timing.election_seconds)
+        # Writes pause meanwhile, so the target gets half of the time to catch up, and the rest only for its election.
+        leader_state.begin_transfer(target, now + self._timing.election_seconds / 2)
         self._maybe_send_timeout_now(leader_state, output)
         return True
 
@@ -336,6 +337,7 @@ class Group:
         if target is not None and leader_state.progress[target].match_index >= self.log.last_index:
             self._send(output, target, TimeoutNow(leader_state.term))
             leader_state.transfer_target, leader_state.successor = None, target
+            leader_state.transfer_deadline += self._timing.election_seconds / 2
 
     # ── messages ──
 

@@ -256,7 +256,15 @@ def test_failed_leader_transfer_is_aborted_after_an_election_timeout() -> None:
     """Thesis 3.10: "If leadership transfer does not complete after about an election timeout, the prior leader …"."""
     replica, _ = leader_with_commit()
     replica.group.transfer_leadership(NodeIndex(1), replica.now, replica.out)
+    assert not replica.group.accepts_proposals(replica.now + 0.9)
     assert replica.group.accepts_proposals(replica.now + 1.0)
+
+
+def test_leader_transfer_is_aborted_sooner_if_the_target_does_not_catch_up() -> None:
+    replica, _ = leader_with_commit()
+    replica.group.propose([b"entry"], replica.out)
+    assert replica.group.transfer_leadership(NodeIndex(1), replica.now, replica.out)
+    assert replica.group.accepts_proposals(replica.now + 0.5)
 
 
 # ── full disks ──
