@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvbus.sim.network import BadLine
 from tests.machine_steps import put
 from tests.sim.rebuilds import cluster, is_ready, wait_until_ready
 from tests.sim.restarts import restart
@@ -96,3 +97,20 @@ def test_a_write_is_acknowledged_although_it_arrives_before_the_replica_has_conn
     assert write.outcome is not None
     assert not write.outcome.degraded
     assert not world.processes["n2"].node.modes["ap"].status()["open_writes"]
+
+
+@pytest.mark.usefixtures("no_anti_entropy")
+def test_a_put_waits_only_briefly_for_a_reconnected_replica_that_acknowledges_other_writes():
+    world = cluster("ap")
+    shell, write = world.open_shell("n2"), put(b"key")
+    restart(world, "n3", run_seconds=2)
+    world.rule([("n3", "n2")], BadLine(loss=1.0))
+    shell.submit(write)
+    world.timeline.run(0.1)
+    assert write.outcome is None
+    world.heal()
+    for number in range(5):
+        shell.submit(put(b"%d" % number))
+        world.timeline.run(0.1)
+    assert write.outcome is not None
+    assert not write.outcome.degraded

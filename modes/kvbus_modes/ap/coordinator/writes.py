@@ -386,10 +386,22 @@ class WriteCoordinator:
 
     def _check_quorum(self, batch: WriteBatch, now: float, out: Effects) -> None:
         if batch.is_met():
-            if not ((newer := self._possibly_newer_nodes(batch)) and newer & self._links.responsive(now)):
+            if not ((newer := self._possibly_newer_nodes(batch)) and self._keeps_waiting(batch, newer, now)):
                 self._complete(batch, now, out)
         elif not batch.may_be_met(self._links.responsive(now)):
             self._quorum_missed(batch, "too few replicas acknowledged", now, out)
+
+    def _keeps_waiting(self, batch: WriteBatch, newer: NodeMask, now: float) -> bool:
+        """Return whether a batch that has its quorum still waits for the nodes ``newer``.
+
+        A node that sends only other frames gets no more time than a silent one.
+        """
+        links = self._links
+        until = batch.started + links.silent_after + max(links.delays.values(), default=0.0)
+        if now >= until or not newer & links.responsive(now):
+            return False
+        self._deadline_timer.wake_by(until)
+        return True
 
     def _possibly_newer_nodes(self, batch: WriteBatch) -> NodeMask:
         """Return the mask of the awaited nodes that may hold versions which the coordinator lacks.
