@@ -209,7 +209,7 @@ def choose_sources(
     """Choose a few nodes that together store all ``missing`` partitions.
 
     - The leader of a Raft group is preferred, because it sees changes first.
-    - A replica that is being moved by rebalancing is chosen only if the partition has no other replica.
+    - A replica that is being moved by rebalancing is chosen only if all other replicas are avoided.
     - The nodes in ``avoided`` have failed or are down, so they are avoided if possible, and the last ones most of all.
     - The nodes in ``indirect`` are reachable only through another node, so directly connected nodes are preferred.
     """
@@ -226,10 +226,10 @@ def choose_sources(
     moving_replicas = {(partition, node) for partition, *ends in moving for node in ends}
     for partition in uncovered:
         first = partition - partition % group_size
-        stable = [node for node in owners[first] if (first, node) not in moving_replicas] or owners[first]
+        usable = [node for node in owners[first] if nodes[node].get("client") not in avoided]
+        stable = [node for node in usable if (first, node) not in moving_replicas] or usable or owners[first]
         leader = leaders[first] if leaders else None
-        usable = [node for node in stable if nodes[node].get("client") not in avoided] or stable
-        leading = [node for node in usable if node == leader and nodes[node].get("client") not in indirect]
+        leading = [node for node in stable if node == leader and nodes[node].get("client") not in indirect]
         for node in leading or stable:
             partitions_of.setdefault(node, set()).add(partition)
     sources: list[Source] = []

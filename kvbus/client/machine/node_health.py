@@ -164,9 +164,15 @@ class NodeHealth:
         }
         guilty = () if self._is_direct else culprits(complaints)
         blamed = [address for address, name in names.items() if name in guilty]
-        faulty = self.isolated + blamed
-        working = [own for address, own in lost.items() if address not in faulty and 2 * len(own) <= len(names)]
-        unreached = {name for own in working for name in own}
+        cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
+        unreached = {
+            name
+            for address, own in lost.items()
+            if address not in self.isolated and 2 * len(own) <= len(names)
+            for name in own
+            # A blamed node may still coordinate writes, but its report counts only if the other end confirms it.
+            if address not in blamed or (name, names[address]) in cuts
+        }
         self.missing_writes = [name for address, name in names.items() if name in unreached or address in self.isolated]
         links.avoid_exactly(blamed, Reason.BLAMED)
         links.avoid_exactly(suspects, Reason.SUSPECTED)

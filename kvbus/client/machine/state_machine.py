@@ -254,6 +254,8 @@ class ClientMachine:
         """Return the names of the connected nodes that are faulty and worse than another node, with the worst last."""
         lasting = ~(Reason.BACKOFF | Reason.READ_ONLY)
         ranks = {name: self.links.rank(address, now) & lasting for name, address in self.connected_members().items()}
+        # A node that misses writes now is worse for a watch than one that has failed earlier.
+        ranks |= {name: ranks[name] | Reason.READ_ONLY for name in self._health.missing_writes if name in ranks}
         return sorted((name for name, rank in ranks.items() if rank > min(ranks.values())), key=ranks.__getitem__)
 
     def members_missing_writes(self) -> list[str]:

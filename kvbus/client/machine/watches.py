@@ -270,8 +270,11 @@ class Watches:
             self._leave_at = dict.fromkeys(names, self._now + _LEAVE_SECONDS)
         for name in [name for name, leave_at in self._leave_at.items() if leave_at <= self._now]:
             self._leave_at[name] = inf
-            for feed in [feed for each in self.running for feed in each.feeds if feed.source.member.name == name]:
-                self._on_failure(feed, Unreachable(f"other members cannot reach {name}"))
+            for running in self.running:
+                # The feeds have not failed, so there is no backoff, and they return if all other nodes are worse.
+                staying = [feed for feed in running.feeds if feed.source.member.name != name]
+                if len(staying) < len(running.feeds):
+                    running.feeds, running.plan_at = staying, self._now
 
     def _check(self, running: _Running) -> None:
         """Resume paused feeds, replace failed ones, and report a watch that makes no progress."""
@@ -344,8 +347,9 @@ class Watches:
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
         failed = sorted((until, name) for name, until in running.avoided.items() if until > now)
-        avoided = [*self._leave_at, *self._transport.faulty_members(now), *(name for _, name in failed)]
-        relays = sorted(connected, key=avoided.__contains__)
+        avoided = [*self._transport.faulty_members(now), *(name for _, name in failed)]
+        gone = [node["name"] for node in nodes if node.get("status") == "gone"]
+        relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)
         if not relays or sum(len(source.partitions) for source in sources) < len(missing):

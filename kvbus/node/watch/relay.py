@@ -16,7 +16,7 @@ from kvbus.core.request import DEFAULT_DEADLINE_MS, Call, ClientOrigin, NodeRequ
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology.features import WATCH_RELAY
 from kvbus.core.types import NodeIndex
-from kvbus.errors import BadRequest, NoQuorum, Overloaded, RequestTimeout, StaleEpoch, Unsupported
+from kvbus.errors import BadRequest, NoQuorum, Overloaded, RequestTimeout, ShuttingDown, StaleEpoch, Unsupported
 from kvbus.ports.mode import ModeContext
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.client_replies import encode_reply
@@ -31,6 +31,7 @@ _MAX_FORWARDED = 32_768
 _MAX_DEADLINE_MS = 10_000
 _EXPIRY_SECONDS = _MAX_DEADLINE_MS / 1000 + 1
 _RETRY_AFTER_MS = 1000
+_HAS_LEFT = "this node has left the cluster, so it cannot relay a watch; try another node"
 
 
 class _Forwarded(NamedTuple):
@@ -62,9 +63,12 @@ class WatchRelay:
         """Send a client's request to the member that its field ``member`` names.
 
         Raises:
-            ClientError: The member is unknown, is not connected or runs an older version, or the relay is full.
+            ClientError: The member is unknown, is not connected or runs an older version, or the relay is full or has
+                left the cluster.
         """
         fields, context = dict(request.fields), self._context
+        if self._has_left():
+            raise ShuttingDown(_HAS_LEFT)
         name = cast("str", fields.pop("member"))
         peer = context.topology.index.get(name)
         if peer is None or not context.topology.member_mask >> peer & 1:
@@ -131,9 +135,15 @@ class WatchRelay:
         if disconnected_peers := [peer for peer, is_up in tick.links if not is_up]:
             for request_id in [number for number, each in self._forwarded.items() if each.peer in disconnected_peers]:
                 out.fail(self._forwarded.pop(request_id).call, NoQuorum("the link to the member was lost; try another"))
+        while self._forwarded and self._has_left():
+            out.fail(self._forwarded.popitem()[1].call, ShuttingDown(_HAS_LEFT))
         while self._forwarded and self._forwarded[oldest := next(iter(self._forwarded))].expires_at <= tick.now:
             out.fail(self._forwarded.pop(oldest).call, RequestTimeout("the member did not respond; try another"))
         self.is_active = bool(self._requests_from_peers or self._forwarded)
+
+    def _has_left(self) -> bool:
+        """Return whether this node is no longer a member. The members then stop responding to it without notice."""
+        return not self._context.topology.member_mask >> self._context.me & 1
 
     def _return_reply(self, fields: dict[str, object], out: Effects) -> None:
         """Pass a member's reply to the client. The member's ``ok`` and ``error`` fields replace this node's."""

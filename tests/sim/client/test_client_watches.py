@@ -109,6 +109,55 @@ def test_rejected_watch_is_retried_with_backoff(monkeypatch):
     assert 2 <= attempts[-1] - attempts[-2] < 2.5
 
 
+def test_watch_does_not_back_off_when_it_leaves_a_node_that_misses_writes(monkeypatch):
+    cluster = lone_node()
+    shell, client = cluster.world.open_shell(), cluster.client()
+    watch = start(shell)
+    cluster.sleep(1)
+    (running,) = shell.machine.watches.running
+    # Earlier feeds have failed repeatedly.
+    running.pause = 2.0
+    monkeypatch.setattr(shell.machine, "members_missing_writes", lambda: ["n1"])
+    for number in range(8):
+        client.put(b"k%d" % number, b"v")
+        cluster.sleep(0.25)
+        assert read(watch) == [(b"k%d" % number, b"v")]
+
+
+def test_watch_prefers_a_node_on_probation_to_those_that_miss_writes():
+    cluster = SimulatedCluster(3, KEYSPACES)
+    shell = cluster.world.open_shell()
+    cluster.sleep(1)
+    start(shell)
+    cluster.sleep(1)
+    cluster.kill("n3")
+    cluster.start("n3")
+    cluster.sleep(1)
+    cluster.drop("n1 -> n2")
+    cluster.sleep(5)
+    (running,) = shell.machine.watches.running
+    assert [feed.source.member.name for feed in running.feeds] == ["n3"]
+
+
+def test_watch_changes_its_relay_when_that_node_leaves_the_cluster():
+    cluster = SimulatedCluster(5, {"default": KEYSPACES["default"]})
+    shell = cluster.world.open_shell("n1", "n2")
+    cluster.sleep(1)
+    watch = start(shell)
+    cluster.sleep(2)
+    (running,) = shell.machine.watches.running
+    relay = next(feed.address for feed in running.feeds if feed.is_relayed).removeprefix("sim://")
+    client = cluster.client("n3")
+    client.admin("leave", {"name": relay})
+    assert cluster.world.timeline.poll(60, lambda: relay not in cluster.world.members())
+    cluster.sleep(1)
+    for number in range(10):
+        items = {b"%d/%d" % (number, index): b"v" for index in range(20)}
+        client.put_many(items, raise_on_error=True)
+        cluster.sleep(0.5)
+        assert dict(read(watch)) == items
+
+
 def test_operations_issued_after_a_watch_without_initial_values_are_reported():
     cluster = SimulatedCluster(3, KEYSPACES)
     cluster.client().put(b"old", b"v")

@@ -6,6 +6,8 @@ import pytest
 
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch, choose_sources
+from kvbus.client.machine.node_health import NodeHealth
+from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("nan"), "5"])
@@ -24,3 +26,22 @@ def test_raft_groups_changes_are_read_from_its_leader() -> None:
     assert chosen("bank") == {"b": (0, 1), "c": (2, 3)}
     assert chosen("bank", "c") == {"b": (0, 1, 2, 3)}
     assert chosen("carts") == {"a": (0, 1, 2, 3)}
+
+
+@pytest.mark.parametrize("keyspace", ["bank", "carts"])
+def test_moving_replica_is_preferred_to_an_avoided_one(keyspace: str) -> None:
+    nodes = [{"name": name, "client": name, "status": "up"} for name in "abc"]
+    topology = {"nodes": nodes, "owners": [[1, 0]], "moving": [[0, 0, 2]], "raft_groups": {"bank": 1}, "leaders": [0]}
+    for avoided in (["b"], ["a", "b"]):
+        assert [each.address for each in choose_sources(topology, keyspace, [0], avoided)] == ["a"]
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_node_misses_the_writes_of_a_blamed_node_only_if_both_report_the_cut(is_confirmed: bool) -> None:
+    links = NodeLinks("abc")
+    links.nodes["a"].report = LinkReport(unreachable=["b"], probation=["b", "c"])
+    links.nodes["b"].report = LinkReport(unreachable=["a"] * is_confirmed)
+    health = NodeHealth(links, lambda: {name: name for name in "abc"}, is_direct=False)
+    health.update()
+    assert links.nodes["a"].avoided[Reason.BLAMED] > 0
+    assert health.missing_writes == ["a", "b"] * is_confirmed
