@@ -40,7 +40,8 @@ DOCUMENT = 0x30
 """The kind of the frame that announces a chosen document."""
 PREPARE, PROMISE, ACCEPT, ACCEPTED = range(0x32, 0x36)
 _IDLE = 0
-_ROUND_TIMEOUT_SECONDS = 1.0
+_ROUND_TIMEOUT_SECONDS, _MAX_ROUND_TIMEOUT_SECONDS = 1.0, 4.0
+"""A response after the end of its round doubles the timeout, because a majority may need a voter with a slow link."""
 _BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_DOUBLINGS = 5
 """The maximum number of times that the backoff doubles while proposers preempt each other."""
@@ -108,6 +109,7 @@ class Paxos:
         self._write_failures: list[NodeIndex] = []
         self._retry_at = 0.0
         self._preemptions = 0
+        self._round_seconds = _ROUND_TIMEOUT_SECONDS
         # ``_prepared_for`` is the change for which the current round began. ``_proposed_for`` is the change that was
         # last sent in an accept phase, so acceptors may have accepted it.
         self._prepared_for: Change | None = None
@@ -134,6 +136,7 @@ class Paxos:
         if document.epoch > self.state.document.epoch:
             self.state = PaxosState(document=document, voter=self.state.voter)
             self._phase, self._retry_at, self._preemptions = _IDLE, 0.0, 0
+            self._round_seconds = _ROUND_TIMEOUT_SECONDS
             self.retry_save()
 
     def retry_save(self) -> None:
@@ -151,7 +154,7 @@ class Paxos:
             if self._next_proposal() is None:
                 return min((change.deadline for change in self.changes), default=inf)
             self._ballot = (max(self._ballot[0], self.state.promised[0]) + 1, self._me)
-            self._highest_accepted, self._retry_at = (NO_BALLOT, None), now + _ROUND_TIMEOUT_SECONDS
+            self._highest_accepted, self._retry_at = (NO_BALLOT, None), now + self._round_seconds
             self._prepared_for = self.changes[0]
             self._broadcast(PREPARE, {}, send)
             while self._local_messages:
@@ -177,6 +180,8 @@ class Paxos:
             self._respond(ACCEPTED, sender, ballot, is_accepted, send)
         elif kind == self._phase and ballot == self._ballot:
             self._handle_response(sender, fields, now, send)
+        elif ballot < self._ballot and not self._preemptions:
+            self._round_seconds = min(2 * self._round_seconds, _MAX_ROUND_TIMEOUT_SECONDS)
 
     def _respond(self, kind: int, sender: NodeIndex, ballot: Ballot, is_granted: bool, send: Send) -> None:
         state = self.state
