@@ -18,6 +18,8 @@ from kvbus.errors import ConfigError
 from kvbus.sim.network import Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
+_STUCK_FLUSH_SECONDS = 0.001
+
 
 class Port(Protocol):
     """The interface through which a simulated client reaches the nodes."""
@@ -70,6 +72,8 @@ class ClientShell:
         self._port = port
         self._connections: dict[str, SimConnection] = {}
         self._flush_scheduled = self._sweep_scheduled = False
+        # The time of the latest flush, if it sent nothing.
+        self._empty_flush_at: float | None = None
         network.colocate(end, beside)
         network.attach(end)
         self._sync_connections()
@@ -133,10 +137,10 @@ class ClientShell:
         self._sync_connections()
         self._schedule()
 
-    def _schedule(self) -> None:
+    def _schedule(self, flush_delay_seconds: float = 0.0) -> None:
         if self.machine.sendable and not self._flush_scheduled:
             self._flush_scheduled = True
-            self.timeline.at(self.timeline.now, self._flush)
+            self.timeline.at(self.timeline.now + flush_delay_seconds, self._flush)
         if self.machine.busy and not self._sweep_scheduled:
             self._sweep_scheduled = True
             self.timeline.at(self.timeline.now + SWEEP_SECONDS, self._sweep)
@@ -144,14 +148,18 @@ class ClientShell:
     def _flush(self) -> None:
         self._flush_scheduled = False
         now = self.timeline.now
-        for address, request_id, body in self.machine.flush(now):
+        sends = self.machine.flush(now)
+        for address, request_id, body in sends:
             connection = self._connections[address]
             arrive = partial(self._port.deliver, connection.acceptor, self.end, connection.session_number, body)
             if not self._network.send(connection, True, arrive, len(body)):
                 self.machine.not_sent(request_id, now)
             elif self.on_request is not None:
                 self.on_request(address, body)
-        self._schedule()
+        # A request can wait for a seed that is still connecting, and virtual time must pass for that.
+        is_stuck = not sends and self._empty_flush_at == now
+        self._empty_flush_at = None if sends else now
+        self._schedule(_STUCK_FLUSH_SECONDS if is_stuck else 0.0)
 
     def _sweep(self) -> None:
         self._sweep_scheduled = False

@@ -240,3 +240,13 @@ def test_contexts_of_an_unknown_mode_are_never_considered_older():
     assert not watches._is_older("not-installed", b"1", b"2")
     # A CP keyspace has revisions and no contexts.
     assert not watches._is_older("cp", None, None)
+
+
+@pytest.mark.timeout(20)
+def test_virtual_time_passes_while_a_request_waits_for_the_first_seed():
+    cluster = SimulatedCluster(3, KEYSPACES)
+    watches = [start(cluster.world.open_shell()) for _ in range(4)]
+    cluster.sleep(1)
+    cluster.client().put(b"key", b"value")
+    cluster.sleep(1)
+    assert [read(watch) for watch in watches] == [[(b"key", b"value")]] * 4
