@@ -57,5 +57,7 @@ if FROM_WHEEL:  # A plain checkout is not an installed distribution.
         entries = [
             each for each in distribution("kvbus").entry_points if each.name != "rocks" or find_spec("rocksdict")
         ]
-        groups = {entry.group for entry in entries if entry.load()}
+        # Only Celery loads its backend, and Celery is an optional dependency.
+        assert "celery.result_backends" in {entry.group for entry in entries}
+        groups = {entry.group for entry in entries if entry.group != "celery.result_backends" and entry.load()}
         assert groups == {"console_scripts", "pytest11", "kvbus.modes", "kvbus.storage", "kvbus.storage_tools"}
