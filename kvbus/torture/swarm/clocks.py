@@ -76,7 +76,8 @@ class WrongClocks:
                 continue
             if clock.is_confirmed:
                 self._violation = self._violation or f"{name} confirmed a time that was off by {error_ms // 1000:,} s"
-            elif not process.node.starting:
+            elif not (process.node.starting and clock.awaits_samples):
+                # A node that only waits for its links already coordinates the writes that its peers forward.
                 self.has_served_wrong_time = True
         timeline.at(timeline.now + _POLL_SECONDS, self._poll)
 
