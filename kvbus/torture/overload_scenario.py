@@ -115,8 +115,8 @@ class OverloadScenario:
 
         self._offer(spike_rate, _WARM_UP_SECONDS)
         garbage_before = self._count_garbage()
-        # A batch of dead keys is removed only every few seconds, so a shorter period would measure chance.
-        spike = self._offer(spike_rate, 2 * _MEASURED_SECONDS)
+        # A collection takes up to seven seconds during the spike, so a shorter period would measure chance.
+        spike = self._offer(spike_rate, 3 * _MEASURED_SECONDS)
         garbage_during = self._count_garbage()
 
         self._injector.schedule(plan.faults)
