@@ -230,7 +230,8 @@ def compare_phases(prometheus, cluster, client, mode, slow_flag):
         kvbus("partition", "n1 | n2,n3")
         sleep(8)
         strict = {"w": 2} if mode == "ap" else {}
-        shown = comparison.check("network partition", steady_load((first, strict), (second, {})))
+        # The failures are much faster. If half of the writes failed, the median could lie anywhere between both kinds.
+        shown = comparison.check("network partition", steady_load((first, strict), (first, strict), (second, {})))
         assert shown.number("overview", "Failed") > 0.2
         assert shown.number("overview", "Members down") == 1
         assert (sum(shown.lines("repairs", "Hints pending").values()) > 0) == (mode == "ap")
