@@ -94,3 +94,42 @@ def test_follower_does_not_return_an_expired_key():
     assert b"brief" in world.ask(follower, "scan")["keys"]
     world.time.run(0.021)
     assert world.ask(follower, "scan")["keys"] == [b"k"]
+
+
+def forward_scans(limit, after_first_response=lambda world: None):
+    """Start five scans at a node without a replica, and return how many the leader answers in each of its steps."""
+    world = Bench(4, plugin=mode_plugin("cp"), partitions=1)
+    world.time.run(5)
+    (outsider,) = set(range(4)) - set(world.topology.owners[0])
+    world.ask(0, "mput", keys=[b"%d" % number for number in range(1000)], values=[b"v"] * 1000)
+    world.time.run(2)
+    responses = []
+
+    def tap(way, sent):
+        if count := sum(frame[0] == frames.FORWARD_ANSWER for frame in sent):
+            responses.append(count)
+            if len(responses) == 1:
+                after_first_response(world)
+
+    world.network.tap = tap
+    scans = world.send_together(outsider, [{"op": "scan", "limit": limit, "deadline_ms": 20_000} for _ in range(5)])
+    world.time.run(10)
+    assert [len(world.replies[each]["keys"]) for each in scans] == [limit] * 5
+    return responses
+
+
+def test_leader_spreads_long_scans_over_steps():
+    assert forward_scans(1000) == [1] * 5
+
+
+def test_leader_serves_short_scans_together():
+    assert forward_scans(10) == [5]
+
+
+def test_waiting_scans_go_to_the_next_leader_after_a_failed_append():
+    def fail_append(world):
+        leader = world.nodes[0].raft_mode.leaders()[0]
+        world.time.at(world.time.now, lambda: world.deliver(leader, lambda tick: setattr(tick, "append_failed", True)))
+
+    # Each scan that was still waiting gets a redirect before its page.
+    assert sum(forward_scans(1000, fail_append)) > 5

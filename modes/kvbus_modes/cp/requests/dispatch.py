@@ -16,7 +16,7 @@ A write whose outcome is unknown is never retried.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import count
@@ -41,6 +41,7 @@ from kvbus_modes.cp.replicas import TIMING, Replicas
 from kvbus_modes.cp.requests.counters import GetRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import (
+    Gets,
     GroupRequest,
     Puts,
     Txn,
@@ -54,6 +55,8 @@ from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, ProposalBuilde
 
 LEADERLESS_SECONDS = 3 * TIMING.election_seconds
 _RETRY_SECONDS = 0.02
+_SCANNED_RECORDS = 1000
+"""Once the scans of a step have read this many records, the others wait, so that they do not delay further requests."""
 _NO_LEADER = "too few members of the partition can be reached"
 """Programs may compare a timeout's ``cause`` with this text, so it must not change."""
 
@@ -83,6 +86,8 @@ class Dispatcher:
         self.paused_until = 0.0
         # The groups with reads for which the leader has not requested confirmation yet.
         self._groups_with_new_reads: dict[int, None] = {}
+        # The scans that may be served, each with the index that its group had applied at the confirmation.
+        self._confirmed_scans: deque[tuple[PendingRequest, int]] = deque()
         # The last known leader of each group to which this node has forwarded requests.
         self._leader_hints: dict[int, int] = {}
 
@@ -112,7 +117,7 @@ class Dispatcher:
 
         This takes a loop, because applying entries completes writes and can unblock reads.
         """
-        output = self._output
+        output, scanned = self._output, 0
         if self._writes or self.paused_until:
             self.propose(now, out)
         while True:
@@ -124,13 +129,18 @@ class Dispatcher:
             while output.groups_to_apply:
                 self.apply_committed(now, out)
             self._replicas.send_output(now, out)
-            if not output.ready_reads and not output.dropped_reads:
+            if output.ready_reads or output.dropped_reads:
+                ready, output.ready_reads = cast("list[PendingRequest]", output.ready_reads), []
+                dropped, output.dropped_reads = cast("list[PendingRequest]", output.dropped_reads), []
+                self._handle_confirmed_reads(ready, now, out)
+                self._retry_reads(dropped, now, out)
+            elif not self._confirmed_scans:
                 return
-            ready, output.ready_reads = cast("list[PendingRequest]", output.ready_reads), []
-            dropped, output.dropped_reads = cast("list[PendingRequest]", output.dropped_reads), []
-            for request in ready:
-                self._serve_read(request, now, out)
-            self._retry_reads(dropped, now, out)
+            elif scanned < _SCANNED_RECORDS:
+                scanned += self._serve_next_scan(now, out)
+            else:
+                out.wake(now)
+                return
 
     def apply_committed(self, now: float, out: Effects) -> None:
         """Apply the committed entries that a request is waiting for or that are due."""
@@ -204,12 +214,37 @@ class Dispatcher:
                 message = "the leader changed before the write was committed, and nothing was written; try again"
                 self._fail(request, NoQuorum(message), now, out)
 
-    def _serve_read(self, request: PendingRequest, now: float, out: Effects) -> None:
-        """Serve a read from the applied state. Expired records are removed before the response is sent."""
-        if request.request_id not in self.in_flight:
-            return
+    def _handle_confirmed_reads(self, requests: Sequence[PendingRequest], now: float, out: Effects) -> None:
+        """Serve the gets from the applied state, and queue the scans."""
+        replicas = self._replicas
+        for request in requests:
+            if request.request_id not in self.in_flight:
+                continue
+            if isinstance(read := request.group_request, Gets):
+                self._finish_read(request, *read_from_engine(replicas.engine, read, replicas.wall_ms), now, out)
+            else:
+                self._confirmed_scans.append((request, replicas.groups[read.group].log.applied_index))
+
+    def _serve_next_scan(self, now: float, out: Effects) -> int:
+        """Serve the oldest confirmed scan, and return the number of records that it has read."""
+        request, applied_index = self._confirmed_scans.popleft()
+        if request.request_id not in self.in_flight or request.phase is not Phase.READING:
+            return 0
+        replicas, scan = self._replicas, request.group_request
+        group = replicas.groups[scan.group]
+        # A failed append can undo applied entries, and only a leader can remove expired records.
+        if group.leader_state is None or group.log.applied_index < applied_index:
+            self._dispatch(request, now, out)
+            return 0
+        results, expired = read_from_engine(replicas.engine, scan, replicas.wall_ms)
+        self._finish_read(request, results, expired, now, out)
+        return len(expired) + (0 if isinstance(results[0], ClientError) else len(results[0][1]) // 3)
+
+    def _finish_read(
+        self, request: PendingRequest, results: list[OperationResult], expired: list[bytes], now: float, out: Effects
+    ) -> None:
+        """Complete a read. Expired records are removed before the response is sent."""
         group_id, group = request.group_request.group, self._replicas.groups[request.group_request.group]
-        results, expired = read_from_engine(self._replicas.engine, request.group_request, self._replicas.wall_ms)
         if isinstance(results[0], Corrupt) and self._handle_corruption(group, now):
             request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
             return
