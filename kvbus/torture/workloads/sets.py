@@ -261,6 +261,8 @@ class SetClient:
 
     def _fail(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         code, definite = (result.code, result.definite) if isinstance(result, ClientError) else (None, False)
+        # A routing client's request can be duplicated on its way, and an error says nothing about the other copy.
+        definite = definite and not (self._settings.has_duplicates and self._node is None)
         self._recorder.end(number, self._timeline.now, "failed" if definite else "unknown", error=code, found=elements)
 
 
