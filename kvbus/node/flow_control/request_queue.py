@@ -44,6 +44,8 @@ _WINDOW_TICKS = 4
 """The smallest size of a window. A node with less work in flight has no backlog."""
 _LIGHT_TICKS = 1 / 8
 """A flow is *light* if neither its work in flight nor its next request exceeds this. It does not use the window."""
+_MIN_TURN_COST = 4
+"""With one request in each turn, a light flow's queue would not drain while the other flows start whole batches."""
 _SCAN_TICKS = 2
 """The cost of a scan. Its limit says little, because it may read every partition to find a few keys."""
 _HANDLING_COST = 1 / 4
@@ -207,7 +209,7 @@ class RequestQueue:
         blocked: list[Flow] = []
         while turns and self._room > 0:
             flow, room = turns.popleft(), self._room
-            self._serve(flow, max(0.0, room - quantum), now)
+            self._serve(flow, min(max(0.0, room - quantum), room - _MIN_TURN_COST), now)
             if flow.requests:
                 (blocked if self._room == room else turns).append(flow)
         has_more = bool(turns)

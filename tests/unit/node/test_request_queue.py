@@ -138,6 +138,15 @@ def test_light_client_does_not_wait_for_the_turns_of_clients_with_large_batches(
     assert decode_map(server.next_tick()[0])["id"] == light
 
 
+def test_few_queued_requests_of_a_light_client_share_one_turn_among_many_clients():
+    server = Server()
+    for _ in range(3):
+        server.push(b"light", b"light")
+    for number in range(400):
+        server.send(TICK_COST, b"%d" % number)
+    assert server.next_tick().count(b"light") == 3
+
+
 def test_many_light_clients_do_not_starve_a_batch():
     server = Server()
     batch = server.send()
