@@ -47,7 +47,7 @@ _FAULT_SHARE = 0.2
 _WARM_UP_SECONDS = 2.5
 """The time that the queues and the collection get to adapt to a new load before it is measured."""
 _MEASURED_SECONDS = 4.0
-_RECOVERY_SECONDS = 12
+_RECOVERY_SECONDS = 16
 _REPAIR_SECONDS = 10.0
 _SATURATING_OPERATIONS = 16
 _POOL_SECONDS = 0.8
