@@ -19,18 +19,21 @@ class NodeClock:
     Args:
         timeline: The virtual time of the simulation.
         begins_at: The reading of the monotonic clock at the start of the simulation, in seconds.
+
+    Attributes:
+        rate: The number of clock seconds per virtual second. :meth:`run_at` changes it.
     """
 
     def __init__(self, timeline: Timeline, begins_at: float = 0.0) -> None:
         self._timeline = timeline
         self._since = 0.0
         self._reading = begins_at
-        self._rate = 1.0
+        self.rate = 1.0
         self._wall_ahead_ms = WALL_EPOCH_MS - begins_at * 1000
 
     def monotonic(self) -> float:
         """Return the monotonic clock, in seconds."""
-        return self._reading + (self._timeline.now - self._since) * self._rate
+        return self._reading + (self._timeline.now - self._since) * self.rate
 
     def wall_ms(self) -> int:
         """Return the wall clock, in milliseconds since the Unix epoch."""
@@ -38,12 +41,12 @@ class NodeClock:
 
     def read(self) -> tuple[float, int]:
         """Return the monotonic clock in seconds and the wall clock in ms."""
-        reading = self._reading + (self._timeline.now - self._since) * self._rate
+        reading = self._reading + (self._timeline.now - self._since) * self.rate
         return reading, int(reading * 1000 + self._wall_ahead_ms)
 
     def instant_of(self, shown: float) -> float:
         """Return the virtual time at which the monotonic clock will read ``shown``."""
-        return self._since + (shown - self._reading) / self._rate
+        return self._since + (shown - self._reading) / self.rate
 
     def reboot(self, begins_at: float) -> None:
         """Reset the monotonic clock to ``begins_at``, as a reboot does. The wall clock is not affected."""
@@ -53,7 +56,7 @@ class NodeClock:
     def run_at(self, rate: float) -> None:
         """Set the number of clock seconds per virtual second from now on. The monotonic clock does not jump."""
         self._reading, self._since = self.monotonic(), self._timeline.now
-        self._rate = rate
+        self.rate = rate
 
     def jump_ms(self, by_ms: int) -> None:
         """Move the wall clock forwards, or backwards if ``by_ms`` is negative."""

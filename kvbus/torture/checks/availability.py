@@ -49,10 +49,15 @@ class AvailabilityRecorder(Recorder):
         node = request.get("node")
         if node is not None and not request.get("final") and (client, key) not in [(e.client, e.key) for e in earlier]:
             owners = self.relevant_nodes(key)
-            if self.must_answer(node, owners, op, key):
+            if self.must_answer(node, owners, op, key) and not self._may_reply_late(node):
                 nodes = [node, *owners]
                 self._requirements[number] = (nodes, self._injector.changed_at(nodes))
         return number
+
+    def _may_reply_late(self, node: str) -> bool:
+        """Return whether a slow clock can make a node wait for another key of a batch beyond the client's deadline."""
+        world = self._world
+        return world.processes[node].clock.rate < 1 and not self._injector.is_fully_connected(node, world.members())
 
     def relevant_nodes(self, key: str) -> list[str]:
         """Return the nodes on which the availability of a key depends."""
