@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from math import inf
 
 from kvbus.consensus.group import Role
+from kvbus.core.links import Impairment
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
@@ -44,6 +45,8 @@ class KnownLimits:
         # When a switch was last in progress, and when one of the members that were not leaving was force-removed.
         self._switching_at = self._removed_at = -inf
         self._staying: set[str] = set()
+        # When a healthy member last had another healthy member on probation.
+        self._suspected_at = -inf
         self._poll()
 
     def record_failure(self, victim: str, fault: VictimFault) -> None:
@@ -157,6 +160,9 @@ class KnownLimits:
         if not is_cp:
             is_forwarded_put = attempt.op == "put" and attempt.node != "" and is_forwarded
             return self._how in _PARTIAL and is_forwarded_put and attempt.error == DEGRADED
+        if self._how == "flapping_peer_link" and is_led and attempt.start < self._suspected_at + GRACE_SECONDS:
+            # Every member has a bad link, so the leader finds no member whose links are better.
+            return True
         return group in self._unformed or (is_led and self.has_slow_leader() and not attempt.error)
 
     def _poll(self) -> None:
@@ -170,6 +176,9 @@ class KnownLimits:
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
+        others = [each for each in world.processes.values() if each is not victim and each.is_up]
+        if any(each.node.links.marked[Impairment.PROBATION] & ~(1 << victim.index) for each in others):
+            self._suspected_at = now
         if world.topology.state.switch is not None:
             self._switching_at = now
         if self._staying.difference(world.members()):
