@@ -4,10 +4,10 @@ A snapshot holds a group's records as of one applied index. The leader reads the
 the engine and sends them in parts. It sends each part when the follower has acknowledged the previous one. The
 follower stores the parts with a sorted load (:mod:`kvbus.store.sorted_load`), and sends keep-alives while it waits.
 
-The first part states the snapshot's size, and a follower without room for it declines. Otherwise the follower
-first drops its data and resets its log to end at the snapshot's last entry. Until all data has arrived,
-the follower votes, but it does not accept entries, start elections or serve requests. These limits remain in force if
-the follower restarts.
+The first part states the snapshot's size. A follower declines if it has no room for the snapshot, or does not know the
+sender as its leader. Otherwise the follower first drops its data and resets its log to end at the snapshot's last
+entry. Until all data has arrived, the follower votes, but it does not accept entries, start elections or serve
+requests. These limits remain in force if the follower restarts.
 
 If the acknowledgement is lost, the leader sends the snapshot again. A follower that already has the snapshot's last
 entry therefore keeps its state and only acknowledges the snapshot.
@@ -343,6 +343,9 @@ class Snapshots:
             # An invalid snapshot must not cost the replica its data.
             self._store.read_page(group_id, page)
         if group is None or position.term != group.log.term or group.leader != peer:
+            if size_bytes:
+                # A follower that has just started does not know its leader yet, which would wait for two timeouts.
+                out.send_peer(peer, self._answer(group_id, position, frames.DISK_FULL))
             return
         group.log.check_leader_entry(position.last_index, last_term, group.commit_index)
         if _covers_snapshot(group, position, last_term):
