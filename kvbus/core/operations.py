@@ -15,6 +15,8 @@ ReplyShape = Literal["values", "version", "number", "transaction", "counts", "se
 Overlap = Literal["never", "equal_options", "equal_action", "always"]
 
 WATCH = "watch"
+NO_LEADER = "no_leader"
+"""The ``cause`` with which a node fails a watch because it knows no leader for a partition."""
 DIRECT_GET = "direct_get"
 AWAIT_LINKS = "await_links"
 AWAIT_STOP = "await_stop"

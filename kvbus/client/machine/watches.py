@@ -33,6 +33,7 @@ from kvbus.client.api.watch import (
 from kvbus.client.failures import Unreachable
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
+from kvbus.core.operations import NO_LEADER
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -348,6 +349,9 @@ class Watches:
         missing = [partition for partition in range(running.partitions) if partition not in followed]
         failed = sorted((until, name) for name, until in running.avoided.items() if until > now)
         avoided = [*self._transport.faulty_members(now), *(name for _, name in failed)]
+        if running.error is not None and running.error.details.get("cause") == NO_LEADER:
+            # An election is no fault of the node, so a node that misses writes is still the worse choice.
+            avoided += self._leave_at
         gone = [node["name"] for node in nodes if node.get("status") == "gone"]
         relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace

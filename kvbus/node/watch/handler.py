@@ -17,7 +17,7 @@ from typing import cast
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.change_log import ChangeLog
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, ENGINE_HEAD_BYTES, SWITCHED, Keyspace, keyspace_dropped
-from kvbus.core.operations import WATCH
+from kvbus.core.operations import NO_LEADER, WATCH
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_DEADLINE_MS, NodeRequest, Options, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -38,7 +38,6 @@ from kvbus.ports.engine import Engine
 from kvbus.store.disk_reserve import WriteKind, reserve_of
 
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
-_NO_LEADER = "this node knows no leader for some partitions and may miss changes; try another node"
 _PAGE_KEYS = 1000
 _LEADER_CHECK_SECONDS = 2.0
 """The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
@@ -226,7 +225,7 @@ class WatchHandler:
                 not watch.partition_prefixes.partitions & leaderless[watch.keyspace.name],
             )
             if not (had_leader or watch.has_leader):
-                self._fail(watch, NoQuorum(_NO_LEADER), out)
+                self._fail(watch, _no_leader(), out)
 
     def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
         self._waiting.remove(watch)
@@ -250,7 +249,7 @@ class WatchHandler:
             watch.sequence = changes[1]
             return False
         if watch.partition_prefixes.partitions & self._leaderless(watch.keyspace):
-            out.fail(watch.call, NoQuorum(_NO_LEADER))
+            out.fail(watch.call, _no_leader())
             return True
         watch.call.fields = (
             {"lost": True} if changes is None else {"keys": changes[0], "position": self._position(changes[1])}
@@ -267,7 +266,7 @@ class WatchHandler:
         if not partitions <= local_partitions:
             raise StaleEpoch(_MOVED)
         if partition_mask(partitions) & self._leaderless(keyspace):
-            raise NoQuorum(_NO_LEADER)
+            raise _no_leader()
         return sorted(partitions)
 
     def _leads(self, keyspace: Keyspace, partitions: object) -> bool:
@@ -317,3 +316,8 @@ def _check_placement(keyspace: Keyspace, client_placement: object) -> None:
         )
     if client_placement not in (None, keyspace.placement):
         raise StaleEpoch(f"keyspace {keyspace.name} has placement {keyspace.placement}; refresh the topology")
+
+
+def _no_leader() -> NoQuorum:
+    message = "this node knows no leader for some partitions and may miss changes; try another node"
+    return NoQuorum(message, details={"cause": NO_LEADER})
