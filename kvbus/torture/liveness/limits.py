@@ -81,9 +81,11 @@ class KnownLimits:
     def excuses_unready(self, name: str, reason: str) -> bool:
         """Return whether a limit explains that a healthy member reports ``reason`` as not ready."""
         rebuilding = self._rebuilding(self._world.timeline.now)
+        if self._unformed:
+            return True
         if reason == "not_reached":
             return self._how == "no_outbound"
-        if name in rebuilding or self._unformed:
+        if name in rebuilding:
             return True
         if reason == "catching_up":
             needs_victim = min(map(len, self._world.topology.raft_voters)) < 3
