@@ -8,10 +8,11 @@ import builtins
 import re
 from enum import Enum
 from importlib import import_module
+from inspect import signature
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Literal, get_args, get_origin, get_type_hints
+from typing import Literal, get_args, get_origin
 from unittest.mock import MagicMock
 
 from pydantic import BaseModel
@@ -72,7 +73,9 @@ def commands():
 
 
 def _command(path, command):
-    types = get_type_hints(command.callback) if command.callback else {}
+    # From Python 3.14 on, Typer's wrapper does not copy annotations that were assigned to a function.
+    parameters = signature(command.callback, eval_str=True).parameters if command.callback else {}
+    types = {name: each.annotation for name, each in parameters.items()}
     arguments = [each for each in command.params if each.param_type_name == "argument"]
     options = [each for each in command.params if each not in arguments]
     for count in range(sum(each.required for each in arguments), len(arguments) + 1):

@@ -207,7 +207,9 @@ def test_file_in_an_unknown_format_is_rejected_entirely(content: bytes, reason: 
 )
 def test_deep_value_is_a_problem_of_its_line(template, depth):
     value = '{"a":' * depth + "1" + "}" * depth
-    _, problems = read(template.replace("VALUE", value.replace('"', '""') if template[0] == "k" else value).encode())
+    content = template.replace("VALUE", value.replace('"', '""') if template[0] == "k" else value).encode()
+    found = entries(opened_text(BufferedReader(BytesIO(content))))
+    problems = [entry for _, entry in found if isinstance(entry, BadRecord)]
     assert len(problems) == 1 or (depth == 400 and sys.version_info >= (3, 12))
 
 
