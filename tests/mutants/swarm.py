@@ -144,11 +144,11 @@ def clock_is_trusted() -> None:
 MUTANTS = [
     Mutant(
         "clock-is-trusted", "one wrong clock makes values expire early", clock_is_trusted,
-        by=("durable", "locked"), theme=SWARM,
+        by=("durable", "locked"), theme=SWARM, first_seed=19,
     ),
     Mutant(
         "backup-does-not-pause", "a backup has a CP write without its predecessor", backup_does_not_pause,
-        by=("backups",), theme=SWARM,
+        by=("backups",), theme=SWARM, first_seed=37,
     ),
     Mutant(
         "backup-trusts-one-owner", "a backup lacks an acknowledged AP write", backup_trusts_one_owner,
@@ -160,11 +160,11 @@ MUTANTS = [
     ),
     Mutant(
         "keyspace-mode-race", "one keyspace is added in two modes at once", keyspace_checked_too_early,
-        by=("keyspaces",), theme=SWARM,
+        by=("keyspaces",), theme=SWARM, first_seed=33,
     ),
     Mutant(
         "corrupt-source-is-kept", "a rebalance waits for a corrupt source forever", corrupt_source_is_kept,
-        by=("recovered",), theme=SWARM,
+        by=("recovered",), theme=SWARM, first_seed=26,
     ),
     Mutant(
         "touches-merge-by-bytes", "a merge discards an acknowledged touch", touches_merge_by_bytes,
