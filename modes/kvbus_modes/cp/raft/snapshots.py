@@ -221,9 +221,12 @@ class Snapshots:
     def send(self, followers: Iterable[tuple[int, NodeIndex]], now: float, out: Effects) -> None:
         """Start sending a snapshot to one of ``followers``, unless a snapshot is already in flight."""
         if self._outgoing is not None:
-            if not self._outgoing.is_obsolete() and not self._outgoing.has_timed_out(now, self.delays):
+            if self._outgoing.is_obsolete():
+                self._stop_sending(now, pause_seconds=0.0)
+            elif self._outgoing.has_timed_out(now, self.delays):
+                self._stop_sending(now)
+            else:
                 return
-            self._stop_sending(now)
         if now < self._paused_until:
             return
         assert self._outgoing is None, "only one snapshot is sent at a time"
