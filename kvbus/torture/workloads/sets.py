@@ -97,6 +97,9 @@ class SetClient:
         self._recorder = recorder
         self._ledger = ledger
         self._settings = settings
+        # The network also duplicates the requests of a routing client. An error says nothing about the other copy, and
+        # the copy of a put can arrive after a delete.
+        self._sends_duplicates = settings.has_duplicates and node is None
         self._params = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
         self._elements = 0
         self._owned_keys: list[OwnedKey] = []
@@ -128,7 +131,7 @@ class SetClient:
             return self._add_to(key, [], b"")
         if draw < 0.85 and not self._settings.has_duplicates:
             return self._replace_owned()
-        if draw < 0.92 or not self._owned_keys:
+        if draw < 0.92 or not self._owned_keys or self._sends_duplicates:
             return self._put_owned()
         return self._delete_owned(self._owned_keys.pop(rng.randrange(len(self._owned_keys))))
 
@@ -261,8 +264,7 @@ class SetClient:
 
     def _fail(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         code, definite = (result.code, result.definite) if isinstance(result, ClientError) else (None, False)
-        # A routing client's request can be duplicated on its way, and an error says nothing about the other copy.
-        definite = definite and not (self._settings.has_duplicates and self._node is None)
+        definite = definite and not self._sends_duplicates
         self._recorder.end(number, self._timeline.now, "failed" if definite else "unknown", error=code, found=elements)
 
 
