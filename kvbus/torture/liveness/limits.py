@@ -69,7 +69,9 @@ class KnownLimits:
             return True
         if self._is_tolerably_slow() and not (attempt.error or attempt.node):
             return True
-        if self._how in (*_SLOW, "narrow_link") and self.overlaps_switch(attempt.start) and not attempt.error:
+        # A slow member stores the outcome of a switch long after the others.
+        follows_switch = self.overlaps_switch(attempt.start - GRACE_SECONDS)
+        if self._how in (*_SLOW, "narrow_link") and follows_switch and not attempt.error:
             return True
         if attempt.op == "scan" and not attempt.error and self._is_prompt_across_dcs(attempt):
             return True
