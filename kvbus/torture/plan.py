@@ -64,7 +64,7 @@ SYNC_SETTINGS: tuple[Literal["batch", "interval", "none"], ...] = ("batch", "int
 SWITCH_STEPS = ("track", "load", "freeze", "confirm", "barrier", "commit")
 SWITCH_EVENTS = ("none", "die", "stall", "kill", "isolate")
 """The events that disturb a switch of modes when its command reaches one of ``SWITCH_STEPS``."""
-_MAY_BE_NEGATIVE = ("seed", "by_ms", "by_hours")
+_MAY_BE_NEGATIVE = ("by_ms", "by_hours")
 _MAX_VALUE = 1_000_000_000
 _MAX_BATCH_KEYS = 16
 _MIN_NODES_WITH_SITES = 3
@@ -395,7 +395,7 @@ def _checked(name: str, value: object, value_type: type) -> object:
     if type(value) is not value_type:
         raise ConfigError(f"{name} is {value!r}; it should be a {value_type.__name__}")
     minimum = -_MAX_VALUE if name.endswith(_MAY_BE_NEGATIVE) else 0
-    if isinstance(value, int | float) and not minimum <= value <= _MAX_VALUE:
+    if name != "seed" and isinstance(value, int | float) and not minimum <= value <= _MAX_VALUE:
         raise ConfigError(f"{name} is {value!r}; it should be from {minimum} to {_MAX_VALUE}")
     return value
 

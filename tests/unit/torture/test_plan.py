@@ -82,6 +82,11 @@ def test_input_that_is_not_a_plan_is_rejected(text: str) -> None:
         read_plan(text)
 
 
+@pytest.mark.parametrize("seed", [-1, 27_000_000_000])
+def test_a_saved_plan_may_have_any_seed(seed: int) -> None:
+    assert read_plan(draw_plan(seed).to_json()).seed == seed
+
+
 def test_a_plan_names_its_seed() -> None:
     with pytest.raises(ConfigError, match="seed"):
         read_plan('{"kvbus_plan": 1}')
