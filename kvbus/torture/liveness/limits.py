@@ -90,7 +90,7 @@ class KnownLimits:
         if name in rebuilding:
             return True
         if reason == "catching_up":
-            needs_victim = min(map(len, self._world.topology.raft_voters)) < 3
+            needs_victim = min(map(len, self._world.topology.raft_voters)) < 3 or self._leads_beside_witness()
             return bool(rebuilding) or needs_victim or self._saturated_at < inf
         me, victim = self._world.processes[name], self._world.processes[self._victim]
         moves = [(move.source, move.target) for move in self._world.topology.state.moves.values()]
@@ -99,7 +99,7 @@ class KnownLimits:
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
         topology = self._world.topology
-        if topology.witnesses and self._how in _PARTIAL and self._led_at:
+        if self._leads_beside_witness():
             # The victim and the witness may have acknowledged writes that no other replica has.
             return True
         if len(self._world.members()) == 2:
@@ -139,6 +139,10 @@ class KnownLimits:
         topology = self._world.topology
         has_remote_groups = self._is_cp(scan.keyspace) and len({member.dc for member in topology.members}) > 1
         return has_remote_groups and scan.end - scan.start < _REMOTE_GROUP_SECONDS * len(set(topology.raft_group_of))
+
+    def _leads_beside_witness(self) -> bool:
+        """Return whether the victim is a partly connected leader, whose entries a witness does not pass on."""
+        return bool(self._world.topology.witnesses and self._how in _PARTIAL and self._led_at)
 
     def _is_tolerably_slow(self) -> bool:
         return self._fault is not None and 0 < 2 * self._fault.delay_seconds < _SLOW_ROUND_TRIP_SECONDS
