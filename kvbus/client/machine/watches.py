@@ -351,7 +351,7 @@ class Watches:
         avoided = [*self._transport.faulty_members(now), *(name for _, name in failed)]
         if running.error is not None and running.error.details.get("cause") == NO_LEADER:
             # An election is no fault of the node, so a node that misses writes is still the worse choice.
-            avoided += self._leave_at
+            avoided.sort(key=lambda name: name in self._leave_at)
         gone = [node["name"] for node in nodes if node.get("status") == "gone"]
         relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace
