@@ -73,7 +73,8 @@ def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path
         env=environment(),
     )
     assert '"10.0.0.4:7403"' in (tmp_path / "prod" / "monitoring" / "targets.yml").read_text(encoding="utf-8")
-    *_, seen = output.partition("beer\n5\n1\n4\n1\n1\n1\n")
+    _, counts, seen = output.partition("beer\n5\n1\n4\n1\n1\n1\n")
+    assert counts, output
     assert [(node["name"], node["status"]) for node in json.loads(seen)["nodes"]] == [
         ("a", "up"), ("b", "up"), ("c", "up"),
     ], output  # fmt: skip
