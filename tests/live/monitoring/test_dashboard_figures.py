@@ -163,7 +163,9 @@ class Comparison:
 
     def _latency(self, name, shown, requests, share):
         # The nodes are scraped at different moments, so their windows may differ by a request at each end.
-        lowest, highest = quantile(requests, share, -2) - quantile(self._pings, share, 2), quantile(requests, share, 2)
+        # On a busy machine, the median of a mix of fast and slow requests can be a fast one with a long client delay.
+        client_seconds = quantile(self._pings, max(share, 0.95), 2)
+        lowest, highest = quantile(requests, share, -2) - client_seconds, quantile(requests, share, 2)
         low, bucket, high = (bisect_left(SECONDS_BUCKETS, each) for each in (lowest, shown, highest))
         self._report(name, low - 1 <= bucket <= high + 1, shown, quantile(requests, share))
 
