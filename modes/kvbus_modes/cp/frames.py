@@ -41,7 +41,10 @@ FORWARD_KINDS = {
 SUPPORTS_READ_INDEX = 1
 """A flag of RAFT, HEARTBEATS and HEARTBEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
 DISK_FULL = 2
-"""A flag of the same frames: the sender has no room for new data. Older releases ignore the flag."""
+"""A flag of the same frames: the sender has no room for new data. Older releases ignore the flag.
+
+In a SNAPSHOT_ANSWER, the flag declines the snapshot for any reason.
+"""
 REACHES_ALL, REACHES_SOME = 4, 8
 """Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some. Older releases set neither."""
 AVOIDS_SOME, AVOIDS_ONLY_RECEIVER = 16, 32

@@ -347,7 +347,7 @@ class Snapshots:
             self._store.read_page(group_id, page)
         if group is None or position.term != group.log.term or group.leader != peer:
             if size_bytes:
-                # A follower that has just started does not know its leader yet, which would wait for two timeouts.
+                # A follower that has just started may not know its leader. Without a response, the leader would stall.
                 out.send_peer(peer, self._answer(group_id, position, frames.DISK_FULL))
             return
         group.log.check_leader_entry(position.last_index, last_term, group.commit_index)
