@@ -39,6 +39,12 @@ def test_links_and_paths_in_pages_exist(page: Path) -> None:
     assert broken(page, page.read_text(encoding="utf-8")) == []
 
 
+def test_pipelines_in_pages_read_all_their_input() -> None:
+    """With ``set -o pipefail``, a pipeline fails at random if its last command exits before the first has finished."""
+    early_exit = re.compile(r"\| (?:head\b|grep [^|\n]*(?:-q\b|--quiet))")
+    assert [page.name for page in _PAGES if early_exit.search(page.read_text(encoding="utf-8"))] == []
+
+
 def test_pages_and_sections_cited_in_source_exist() -> None:
     paths = {page.relative_to(CHECKOUT).as_posix(): page for page in _PAGES}
     pages = {

@@ -26,7 +26,7 @@ programs() {{ ssh $1 "mkdir -p /opt/kvbus/bin /etc/systemd/system; cp $TOOLS/kvb
 {files}
 await_members() {{
   echo "$2" > phase
-  until kvbus check | grep "all $1 nodes" && ! kvbus ring -o json | grep -q '"from"'; do sleep 2; done
+  until kvbus check | grep "all $1 nodes" && ! kvbus ring -o json | grep '"from"' > /dev/null; do sleep 2; done
 }}
 {create}
 export KVBUS_KEY=$PWD/prod/keys/admin.key KVBUS_CONNECT=10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 PHASE=$PWD/phase
