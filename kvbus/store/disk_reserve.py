@@ -31,6 +31,8 @@ _RESUME_FACTOR = 1.125
 """Writes resume at this multiple of the reserve, so that a full node does not change its state with every flush."""
 _WRITE_FACTOR = 4
 """A write can briefly need this multiple of its size, for a Raft entry, its copy, the record and the table."""
+_SMALL_RESERVE_BYTES = 64 << 20
+"""The writes between two measurements can exceed a smaller reserve, so they are checked even on an empty disk."""
 
 
 class WriteKind(Enum):
@@ -106,6 +108,7 @@ class DiskReserve:
         flush_bytes: The space that the largest flush needs before it frees any. It is set while ``is_low``.
         unapplied_bytes: The space that the unapplied Raft entries still need. It is set while ``is_low``.
         shortfall_bytes: The space that is missing for a replica that the node has declined to receive.
+        checks_writes: Whether AP writes and received Raft entries must pass :meth:`admit`. ``is_low`` implies it.
         is_low: Whether optional files must be deleted. The next flag implies this one.
         is_reached: Whether new data from clients is refused.
         is_exhausted: Whether the engine is read-only because a write found no space, as it does under a quota.
@@ -114,13 +117,14 @@ class DiskReserve:
     def __init__(self) -> None:
         self.size_bytes = self.free_bytes = self.shortfall_bytes = 0
         self.flush_bytes = self.unapplied_bytes = self._admitted_bytes = 0
-        self.is_low = self.is_reached = self.is_exhausted = False
+        self.checks_writes = self.is_low = self.is_reached = self.is_exhausted = False
 
     def update(self, free_bytes: int, stored_bytes: int) -> None:
         """Record a measurement of the free space and of the size of the engine's files."""
         self.size_bytes = size_bytes = reserve_bytes_for(free_bytes, stored_bytes)
         self.free_bytes, self._admitted_bytes = free_bytes, 0
         self.is_low = free_bytes < 2 * size_bytes
+        self.checks_writes = self.is_low or size_bytes < _SMALL_RESERVE_BYTES
         self.is_reached = free_bytes < size_bytes * (_RESUME_FACTOR if self.is_reached else 1)
 
     @property
@@ -179,7 +183,7 @@ class DiskReserve:
 
     def check_replication(self, size_bytes: int) -> None:
         """Raise ``ReadOnly`` if new data from another member does not fit."""
-        if self.is_low and not self.admit_replicated(size_bytes):
+        if self.checks_writes and not self.admit_replicated(size_bytes):
             raise self.error()
 
 

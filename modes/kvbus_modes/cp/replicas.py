@@ -358,8 +358,7 @@ class Replicas:
         if epoch < topology.epoch and self._has_joined_since(peer, group_id, epoch):
             return
         if type(message) is AppendEntries:
-            reserve = self.full_disks.reserve
-            if (reserve.is_low or 4 * len(payload) > reserve.size_bytes > 0) and message.entries:
+            if self.full_disks.reserve.checks_writes and message.entries:
                 message = self.full_disks.fitting_part(group_id, message, self.receipt_keys)
                 if not message.entries:
                     return

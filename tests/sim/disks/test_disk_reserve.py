@@ -1,5 +1,6 @@
 """Clusters whose own data has filled some or all of their disks."""
 
+from contextlib import nullcontext
 from functools import partial
 from itertools import combinations
 from operator import setitem
@@ -79,6 +80,19 @@ def test_expiry_brings_writes_back(mode):
     world.timeline.run(30)
     assert full_nodes(world) == []
     client.put(b"new", VALUE)
+
+
+@pytest.mark.parametrize("small", [ALL, ("n3",)])
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_empty_disk_refuses_a_write_that_it_could_not_flush(mode, small):
+    world = cluster(mode, small, value_bytes=1 << 20)
+    world.timeline.run(2)
+    client, value = world.client("n1"), Random(2).randbytes(DISK_BYTES * 6 // 10)
+    with pytest.raises(ClientError) if small == ALL else nullcontext():
+        client.put(b"large", value)
+    world.timeline.run(5)
+    client.put(b"small", VALUE)
+    assert not any(process.engine.stats()["maintenance_failures"] for process in world.processes.values())
 
 
 def test_conditional_deletes_succeed_in_a_batch_whose_puts_are_refused():

@@ -122,7 +122,7 @@ class WriteCoordinator:
         A write to a corrupt local record waits until the record is repaired. If the repair fails, the write is handed
         to another replica.
         """
-        if self._replica.reserve.is_low and not (located := self._reject_for_space(located, out)).engine_keys:
+        if self._replica.reserve.checks_writes and not (located := self._reject_for_space(located, out)).engine_keys:
             return
         keys = located.engine_keys
         if None in located.columns.values and 0 < len(blind := blind_deletes(located.columns)) < len(keys):

@@ -314,7 +314,7 @@ class Replica:
         current: list[bytes | None],
         out: Effects,
     ) -> tuple[Lsn, ExtraSiblings]:
-        if self.reserve.is_low and not self.reserve.admit(len(payload), WriteKind.REPLICATED_DATA):
+        if self.reserve.checks_writes and not self.reserve.admit(len(payload), WriteKind.REPLICATED_DATA):
             return self._merge_without_room(keys, records, current, out)
         extra_siblings: ExtraSiblings = {}
         if len(records) >= MANY or not all(map(can_replace, records, current)):
