@@ -13,8 +13,8 @@ prepare  A quorum has promised to reject lower ballots. The proposer then propos
 accept   A quorum has accepted the value. The document is chosen and is announced to all members.
 =======  =====================================================================================================
 
-A change goes through the prepare phase even if the proposer's document already contains it, because that document may
-be out of date.
+A change goes through the prepare phase even if the proposer's document already contains it or makes it invalid, because
+that document may be out of date. An invalid change is refused after one round, even if that round finds no quorum.
 
 A proposer that is preempted by a higher ballot retries after a random backoff. A proposer without a quorum retries
 after one second. An acceptor that cannot write to its disk does not vote, and the round continues without it.
@@ -34,7 +34,7 @@ from typing import NamedTuple, cast
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.types import NodeIndex
-from kvbus.errors import ClientError, NoQuorum, PeerProtocolError, RequestTimeout
+from kvbus.errors import BadRequest, ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
 DOCUMENT = 0x30
 """The kind of the frame that announces a chosen document."""
@@ -115,6 +115,8 @@ class Paxos:
         self._prepared_for: Change | None = None
         self._proposed_for: Change | None = None
         self._proposed_in_epoch = 0
+        # The reason why the first change is invalid, while a round checks that the document is up to date.
+        self._refusal: BadRequest | None = None
         # The messages that this node has sent to itself.
         self._local_messages: deque[bytes] = deque()
 
@@ -146,6 +148,9 @@ class Paxos:
 
     def poll(self, now: float, send: Send) -> float:
         """Time out expired changes, start a round if one is due, and return the latest time for the next call."""
+        has_round_timed_out = self._phase != _IDLE and now >= self._retry_at
+        if self._refusal and (has_round_timed_out or now >= self.changes[0].deadline):
+            self._complete_change(self._refusal)
         for change in [each for each in self.changes if now >= each.deadline]:
             self.changes.remove(change)
             change.done(self._deadline_error(change))
@@ -222,8 +227,8 @@ class Paxos:
         if self._proposed is None or self._proposed is self.state.document:
             self._phase, self._retry_at = _IDLE, now
             if self._proposed is not None and self.changes[0] is self._prepared_for:
-                # No newer document was decided before this round, so the change is in effect.
-                self._complete_change(self.state.document)
+                # No newer document was decided before this round, so the change is invalid or in effect.
+                self._complete_change(self._refusal or self.state.document)
             return
         if self._highest_accepted[1] is None:
             self.state.document.check_successor(self._proposed)
@@ -235,8 +240,9 @@ class Paxos:
 
         Pending changes that are invalid or already in effect are completed here, without a proposal.
 
-        The result is the current document if the acceptors have yet to confirm that the change is in effect.
+        The result is the current document if the acceptors have yet to confirm that it is up to date.
         """
+        self._refusal = None
         while self.changes:
             change, document = self.changes[0], self.state.document
             try:
@@ -245,6 +251,9 @@ class Paxos:
                 if change is self._proposed_for and self._proposed_in_epoch == document.epoch:
                     message = f"voters may have accepted the change, so it may still take place, but now {error}"
                     self._complete_change(RequestTimeout(message, details={"cause": "no majority"}))
+                elif isinstance(error, BadRequest) and self._needs_confirmation(change):
+                    self._refusal = error
+                    return document
                 else:
                     self._complete_change(error)
                 continue
@@ -254,9 +263,9 @@ class Paxos:
         return None
 
     def _needs_confirmation(self, change: Change) -> bool:
-        """Return whether the acceptors must confirm a client's change that seems to be in effect already.
+        """Return whether the acceptors must confirm a client's change that seems to be invalid or in effect already.
 
-        The change might only seem to be in effect because this node has missed a newer document.
+        The change might only seem so because this node has missed a newer document.
         """
         # The cluster's first change needs the vote of every member that can write to its disk. If this node has not
         # voted, that change has not been decided, so the node cannot have missed a document.
@@ -272,6 +281,7 @@ class Paxos:
         return replace(after, entries=tuple(entries))
 
     def _complete_change(self, outcome: Document | ClientError) -> None:
+        self._refusal = None
         self.changes.pop(0).done(outcome)
 
     def _deadline_error(self, change: Change) -> ClientError:

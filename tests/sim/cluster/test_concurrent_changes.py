@@ -89,6 +89,21 @@ def test_a_change_that_looks_unnecessary_to_an_outdated_node_still_takes_effect(
     assert served(world, "first") == {Keyspace(name="first", w=2)}
 
 
+def test_a_change_that_looks_invalid_to_an_outdated_node_still_takes_effect():
+    world = isolated_n3()
+    world.join("n4", lambda: world.partition("n3 | n1,n2,n4"))
+    world.timeline.run(60, until=lambda: "n4" in world.processes)
+    assert len(world.processes["n3"].topology.members) == 3
+    assert ask_n3_and_heal(world, "leave", name="n2")["ok"]
+    assert world.topology.state.entries[1].is_leaving
+
+
+@pytest.mark.parametrize("deadline_ms", [100, 60_000])
+def test_a_minority_refuses_an_invalid_change_without_waiting_for_a_quorum(deadline_ms):
+    reply = ask(isolated_n3(), "n3", "admin.leave", name="n2", deadline_ms=deadline_ms)
+    assert refusal(reply) == ("bad_request", "without n2 each key would have 2 replicas instead of 3; add a node first")
+
+
 def test_a_minority_does_not_report_success_from_its_outdated_document():
     world = isolated_n3()
     order(world, "n1", "weigh", name="n1", weight=2)
