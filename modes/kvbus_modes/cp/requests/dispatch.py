@@ -9,7 +9,7 @@ A request is in one of four phases:
 - Reading, until a majority has confirmed that this node is still the leader. Only confirmations that were requested
   after the read arrived count.
 - Forwarded, until the leader responds. If the receiver is no longer the leader, the request goes back to waiting. If
-  this node cannot reach the leader, another member relays the request.
+  this node cannot reach the leader reliably, another member relays the request.
 
 A write whose outcome is unknown is never retried.
 """
@@ -409,6 +409,8 @@ class Dispatcher:
             self._groups_with_new_reads[group_id] = None
         elif group.accepts_proposals(now):
             self._writes.setdefault(group_id, []).append(request)
+        elif self._topology.witnesses and (witness := self._relaying_witness(request, now)) is not None:
+            self._forward(request, witness, now, out, may_relay=True)
         elif (
             (leader := group.leader) is not None
             and leader != self._me
@@ -526,6 +528,18 @@ class Dispatcher:
     def _redirect(self, request: PendingRequest, leader: NodeIndex | None, now: float, out: Effects) -> None:
         del self.in_flight[request.request_id]
         request.on_response(NotLeader(leader, self._is_leaderless(request.group_request.group, now)), 0, now, out)
+
+    def _relaying_witness(self, request: PendingRequest, now: float) -> NodeIndex | None:
+        """Return a healthy witness if the links to all other owners have failed recently.
+
+        No leader transfer can bypass such links. Only the first attempt is relayed, because the witness may fail too.
+        """
+        topology, links, group_id = self._topology, self._links, request.group_request.group
+        trusted = mask_of(topology.raft_owners[group_id]) & ~links.marked[Impairment.PROBATION]
+        if request.is_from_peer or request.peer is not None or trusted != 1 << self._me:
+            return None
+        witnesses = [voter for voter in topology.raft_voters[group_id] if topology.witnesses >> voter & 1]
+        return next((witness for witness in witnesses if not links.rank(witness, now)), None)
 
     def _relay_as_witness(self, request: PendingRequest, now: float, out: Effects) -> None:
         leader = self._replicas.groups[request.group_request.group].leader
