@@ -57,6 +57,7 @@ class HangDetector:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
         failing: The peers that are hung, or that would be without the allowance for their earlier pauses, and the slow
             peers. A congested link to another data centre does not count, because it is not the fault of a member.
+        late: The peers that left a probe unanswered from one check to the latest, with the same exception.
     """
 
     def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
@@ -65,6 +66,7 @@ class HangDetector:
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = 0.0
         self.failing: NodeMask = 0
+        self.late: NodeMask = 0
 
     def step(self, tick: Tick, out: Effects) -> Tick:
         """Return ``tick`` with a link event for each peer that has begun or ceased to hang."""
@@ -96,13 +98,14 @@ class HangDetector:
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
-        self.failing = 0
+        self.failing = self.late = 0
         for peer, state in self._peers.items():
             state.late_checks = (state.late_checks << 1 | (peer in self._unanswered)) % (1 << _RECENT_CHECKS)
             if state.late_checks & 1 and state.late_checks.bit_count() >= _LATE_PROBES:
                 state.slow_until = now + _SLOW_SECONDS
-            if now < state.slow_until and (peer not in links.delays or self._topology.members[peer].dc == links.dc):
-                self.failing |= 1 << peer
+            if peer not in links.delays or self._topology.members[peer].dc == links.dc:
+                self.failing |= (now < state.slow_until) << peer
+                self.late |= (self._unanswered.get(peer, inf) <= previous) << peer
             is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
             is_due = state.late_checks or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:

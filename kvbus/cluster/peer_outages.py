@@ -36,8 +36,11 @@ class PeerOutages:
         """Record that ``peer`` has announced its stop."""
         self._links.mark(Impairment.STOPPING, self._links.marked[Impairment.STOPPING] | 1 << peer)
 
-    def step(self, tick: Tick, failing: NodeMask) -> None:
-        """Record the outages that have begun or ended. A ``failing`` peer has one even if its link is up."""
+    def step(self, tick: Tick, failing: NodeMask, late: NodeMask) -> None:
+        """Record the outages that have begun or ended.
+
+        A ``failing`` peer has an outage even if its link is up. A ``late`` peer stays on probation.
+        """
         links, now = self._links, tick.now
         working, stopping = links.reachable() & ~failing, links.marked[Impairment.STOPPING]
         lost = self._was_working & ~working
@@ -55,6 +58,9 @@ class PeerOutages:
             links.mark(Impairment.STOPPING, stopping & working & ~lost)
             self._was_working = working
         if self._failures:
+            for peer, each in self._failures.items() if late else ():
+                if late >> peer & 1:
+                    each.record_delay(now)
             peers = mask_of([peer for peer, each in self._failures.items() if now < each.until])
             links.mark(Impairment.PROBATION, peers & self._topology.member_mask)
 

@@ -46,6 +46,11 @@ class Probation:
         if self.until == inf:
             self.until = now + FIRST_SECONDS * 2 ** (self.failures - 1)
 
+    def record_delay(self, now: float) -> None:
+        """Record a late response. It is no failure, but it prolongs a probation, because the fault may continue."""
+        if now < self.until:
+            self.until = max(self.until, now + FIRST_SECONDS)
+
     def is_repeated(self, now: float) -> bool:
         """Return whether the member is on probation after so many outages that an operator should know."""
         return now < self.until and self.failures >= _REPEATED_FAILURES

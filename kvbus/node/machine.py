@@ -261,7 +261,10 @@ class Node:
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
         marked = links.marked.copy()
         tick = self._step_due_components(tick, has_cluster_input, out)
-        self.outages.step(tick, 0 if self._hang_detector is None else self._hang_detector.failing)
+        if (detector := self._hang_detector) is None:
+            self.outages.step(tick, failing=0, late=0)
+        else:
+            self.outages.step(tick, detector.failing, detector.late)
         if self.stopping:
             self.outages.announce_stop(out)
             tick = tick.replace(is_stopping=True)
