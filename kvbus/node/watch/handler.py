@@ -40,7 +40,10 @@ from kvbus.store.disk_reserve import WriteKind, reserve_of
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
 _PAGE_KEYS = 1000
 _LEADER_CHECK_SECONDS = 2.0
-"""The interval between leader checks. A watch fails if its partitions lack a leader at two consecutive checks."""
+"""The interval between leader checks. A running watch outlasts an election that began after the latest check.
+
+A watch that failed during every leader transfer would have to read all its keys again each time.
+"""
 _STALLED = "this node's disk is stalled, so it may miss changes; try another node"
 _STALL_SECONDS = 2.0
 """Watches of Raft groups fail after an fsync of this duration, because a leader stops sending to such a follower."""
@@ -83,6 +86,8 @@ class WatchHandler:
         # No change up to this sequence number concerns a waiting watch.
         self._checked_up_to: int = 0
         self._leader_check_at = 0.0
+        # The mask of the partitions that had no leader at the latest check, by keyspace.
+        self._was_leaderless: dict[str, int] = {}
         self._background_sync = engine if isinstance(engine, BackgroundSync) else None
         # The durable LSN at the latest step, and when the fsync in flight counts as stalled.
         self._durable_lsn, self._stalled_at = engine.durable_lsn, inf
@@ -120,6 +125,8 @@ class WatchHandler:
             self._switched_at[keyspace.name] = keyspace.generation, self._change_log.last
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
         if position is None:
+            if partition_mask(partitions) & self._leaderless(keyspace):
+                raise _no_leader()
             return [
                 ScanRequest(
                     request.call,
@@ -161,7 +168,7 @@ class WatchHandler:
             waiting.remove_client(client)
         if tick.topology_changed:
             self._fail_moved(out)
-        if waiting and tick.now >= self._leader_check_at:
+        if tick.now >= self._leader_check_at:
             self._leader_check_at = tick.now + _LEADER_CHECK_SECONDS
             self._fail_leaderless(out)
         if waiting.needing_leader and self._is_stalled(tick.now):
@@ -220,12 +227,10 @@ class WatchHandler:
         """Fail the watches that lack a leader at this check and lacked one at the previous check."""
         leaderless = {name: self._leaderless(keyspace) for name, keyspace in self._keyspaces.items()}
         for watch in self._waiting.all():
-            had_leader, watch.has_leader = (
-                watch.has_leader,
-                not watch.partition_prefixes.partitions & leaderless[watch.keyspace.name],
-            )
-            if not (had_leader or watch.has_leader):
+            name = watch.keyspace.name
+            if watch.partition_prefixes.partitions & leaderless[name] & self._was_leaderless.get(name, 0):
                 self._fail(watch, _no_leader(), out)
+        self._was_leaderless = leaderless
 
     def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
         self._waiting.remove(watch)
@@ -248,7 +253,11 @@ class WatchHandler:
         if changes is not None and not changes[0] and now < watch.deadline:
             watch.sequence = changes[1]
             return False
-        if watch.partition_prefixes.partitions & self._leaderless(watch.keyspace):
+        leaderless = watch.partition_prefixes.partitions & self._leaderless(watch.keyspace)
+        # A reply without keys confirms that the watch is up to date, which always needs a leader.
+        if changes is not None and changes[0]:
+            leaderless &= self._was_leaderless.get(watch.keyspace.name, 0)
+        if leaderless:
             out.fail(watch.call, _no_leader())
             return True
         watch.call.fields = (
@@ -265,8 +274,6 @@ class WatchHandler:
             raise StaleEpoch("this node holds no replicas; try another node")
         if not partitions <= local_partitions:
             raise StaleEpoch(_MOVED)
-        if partition_mask(partitions) & self._leaderless(keyspace):
-            raise _no_leader()
         return sorted(partitions)
 
     def _leads(self, keyspace: Keyspace, partitions: object) -> bool:

@@ -51,8 +51,7 @@ class PartitionPrefixes:
 class Watch:
     """A request for the changes after the sequence number ``sequence`` in the node's change log.
 
-    The request times out at ``deadline`` (monotonic seconds). ``id`` increases in the order of arrival. ``has_leader``
-    is True if all watched partitions had a Raft leader at the last check.
+    The request times out at ``deadline`` (monotonic seconds). ``id`` increases in the order of arrival.
     """
 
     id: int
@@ -63,7 +62,6 @@ class Watch:
     sequence: int
     deadline: float
     needs_leader: bool = False
-    has_leader: bool = True
 
 
 class WaitingWatches:
