@@ -39,7 +39,7 @@ from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import Locality
-from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, MissedWrites, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
@@ -250,16 +250,12 @@ class ClientMachine:
         """Return the address of each node that has a verified connection, by the node's name."""
         return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
 
-    def faulty_members(self, now: float) -> list[str]:
-        """Return the names of the connected nodes that are faulty and worse than another node, with the worst last."""
-        lasting = ~(Reason.BACKOFF | Reason.READ_ONLY)
-        ranks = {name: self.links.rank(address, now) & lasting for name, address in self.connected_members().items()}
-        # A node that misses writes now is worse for a watch than one that has failed earlier.
-        ranks |= {name: ranks[name] | Reason.READ_ONLY for name in self._health.missing_writes if name in ranks}
-        return sorted((name for name, rank in ranks.items() if rank > min(ranks.values())), key=ranks.__getitem__)
+    def member_faults(self, now: float) -> dict[str, Reason]:
+        """Return the reasons to avoid each connected node, by name."""
+        return {name: self.links.rank(address, now) for name, address in self.connected_members().items()}
 
-    def members_missing_writes(self) -> list[str]:
-        """Return the names of the connected nodes that some other node cannot reach."""
+    def members_missing_writes(self) -> Mapping[str, MissedWrites]:
+        """Return the connected nodes that some other node cannot reach, by name."""
         return self._health.missing_writes
 
     def connect_to_members(self, topology: Fields) -> None:

@@ -31,6 +31,9 @@ from kvbus.client.api.watch import (
     covers,
 )
 from kvbus.client.failures import Unreachable
+from kvbus.client.machine.node_health import MissedWrites
+from kvbus.client.machine.node_selection import Reason
+from kvbus.client.machine.watch_ranking import FeedFailure, nodes_to_avoid
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
 from kvbus.core.operations import NO_LEADER
@@ -104,12 +107,12 @@ class Transport(Protocol):
         """Return the address of each node that has a verified connection, by the node's name."""
         ...
 
-    def faulty_members(self, now: float) -> list[str]:
-        """Return the names of the connected nodes to avoid, with the worst last."""
+    def member_faults(self, now: float) -> Mapping[str, Reason]:
+        """Return the reasons to avoid each connected node, by name."""
         ...
 
-    def members_missing_writes(self) -> list[str]:
-        """Return the names of the connected nodes that some other node cannot reach."""
+    def members_missing_writes(self) -> Mapping[str, MissedWrites]:
+        """Return the connected nodes that some other node cannot reach, by name."""
         ...
 
     def connect_to_members(self, topology: Fields) -> None:
@@ -146,7 +149,7 @@ class _Running:
         self.partitions = 0
         # The partitions whose initial state has been read.
         self.synced_partitions: set[int] = set()
-        self.avoided: dict[str, float] = {}
+        self.failures: dict[str, FeedFailure] = {}
         # When to assign the partitions that have no feed. It is None while every partition has one.
         self.plan_at: float | None = 0.0
         self.pause = _PAUSE_SECONDS
@@ -181,6 +184,7 @@ class Watches:
         self._requested_at = self._described_at = -inf
         self._outstanding = 0
         self._relay_after: float | None = None
+        self._missed: Mapping[str, MissedWrites] = {}
         # When the feeds leave each node that misses writes. The time is inf once they have tried to.
         self._leave_at: dict[str, float] = {}
         self._holding: list[Watch] = []
@@ -266,9 +270,8 @@ class Watches:
 
     def _leave_nodes_missing_writes(self) -> None:
         """Move the feeds away from the nodes that would learn of some changes only through repair."""
-        names = self._transport.members_missing_writes()
-        if names != list(self._leave_at):
-            self._leave_at = dict.fromkeys(names, self._now + _LEAVE_SECONDS)
+        if (missed := self._transport.members_missing_writes()) != self._missed:
+            self._missed, self._leave_at = missed, dict.fromkeys(missed, self._now + _LEAVE_SECONDS)
         for name in [name for name, leave_at in self._leave_at.items() if leave_at <= self._now]:
             self._leave_at[name] = inf
             for running in self.running:
@@ -347,11 +350,8 @@ class Watches:
             return
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
-        failed = sorted((until, name) for name, until in running.avoided.items() if until > now)
-        avoided = [*self._transport.faulty_members(now), *(name for _, name in failed)]
-        if running.error is not None and running.error.details.get("cause") == NO_LEADER:
-            # An election is no fault of the node, so a node that misses writes is still the worse choice.
-            avoided.sort(key=lambda name: name in self._leave_at)
+        failures = {name: failure for name, failure in running.failures.items() if failure.until > now}
+        avoided = nodes_to_avoid(self._transport.member_faults(now), self._missed, failures)
         gone = [node["name"] for node in nodes if node.get("status") == "gone"]
         relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace
@@ -364,8 +364,8 @@ class Watches:
             name = source.member.name
             if name in self._leave_at:
                 # Try again when a better node is no longer avoided.
-                ends = [end for each, end in running.avoided.items() if end > now and each not in self._leave_at]
-                self._leave_at[name] = min([self._leave_at[name], *ends])
+                better = [each for each in failures if self._missed.get(each, MissedWrites.NONE) < self._missed[name]]
+                self._leave_at[name] = min([self._leave_at[name], *(failures[each].until for each in better)])
             address = connected.get(name) or connected[relays[0]]
             feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
             delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)
@@ -486,8 +486,8 @@ class Watches:
         running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
-        if error.details.get("cause") != SWITCHED:
-            running.avoided[name] = now + running.pause + _AVOID_SECONDS
+        if (cause := error.details.get("cause")) != SWITCHED:
+            running.failures[name] = FeedFailure(now + running.pause + _AVOID_SECONDS, cause == NO_LEADER)
 
 
 def _ends_watch(running: _Running, error: ClientError) -> bool:

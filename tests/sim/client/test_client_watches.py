@@ -8,13 +8,17 @@ from kvbus.client.api import requests
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine import watches
+from kvbus.client.machine.node_health import MissedWrites
 from kvbus.cluster.feature_gate import FeatureGate
+from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, ReadOnly, UnknownKeyspace, Unsupported
 from kvbus.node.watch.relay import WatchRelay
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
+from tests.machine_steps import put
 from tests.sim.watchers import PARAMS, read, start
+from tests.sim.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
 
@@ -109,6 +113,27 @@ def test_rejected_watch_is_retried_with_backoff(monkeypatch):
     assert 2 <= attempts[-1] - attempts[-2] < 2.5
 
 
+def test_busy_watch_keeps_its_node_during_a_leader_transfer():
+    keyspaces = {"default": Keyspace(name="default", mode="cp")}
+    sites = Sites.read("east=1,west=1,south=1")
+    world = settled_world(3, partitions=4, raft_groups=4, keyspaces=keyspaces, sites=sites, run_seconds=10)
+    shell, writer = world.open_shell("n1"), world.open_shell(routing="topology")
+    start(shell)
+    world.timeline.run(3)
+    (running,) = shell.machine.watches.running
+    feeds = list(running.feeds)
+    process = world.processes["n1"]
+    replicas = process.node.modes["cp"]._replicas
+    group = next(group for group in replicas.groups.values() if group.leader_state)
+    for number in range(100):
+        writer.submit(put(b"%d" % number))
+        world.timeline.run(0.01)
+        if number == 30:
+            assert replicas.leader_transfer.transfer(group, process.clock.read()[0], replicas.output)
+    assert group.leader not in (None, process.index)
+    assert running.feeds == feeds
+
+
 def test_watch_does_not_back_off_when_it_leaves_a_node_that_misses_writes(monkeypatch):
     cluster = lone_node()
     shell, client = cluster.world.open_shell(), cluster.client()
@@ -117,7 +142,7 @@ def test_watch_does_not_back_off_when_it_leaves_a_node_that_misses_writes(monkey
     (running,) = shell.machine.watches.running
     # Earlier feeds have failed repeatedly.
     running.pause = 2.0
-    monkeypatch.setattr(shell.machine, "members_missing_writes", lambda: ["n1"])
+    monkeypatch.setattr(shell.machine, "members_missing_writes", lambda: {"n1": MissedWrites.ORDINARY})
     for number in range(8):
         client.put(b"k%d" % number, b"v")
         cluster.sleep(0.25)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from kvbus.client.machine.watch_ranking import nodes_to_avoid
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Impairment
 from kvbus.core.probation import FIRST_SECONDS
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
@@ -45,6 +47,10 @@ def errors_through(world, names, op, keys=KEYS, **fields):
     return [reply for reply in replies if not (reply and reply["ok"])]
 
 
+def avoided_nodes(world, shell):
+    return nodes_to_avoid(shell.machine.member_faults(world.timeline.now), shell.machine.members_missing_writes(), {})
+
+
 def lost_links(world):
     return {name: process.node.links.lost_total for name, process in world.processes.items()}
 
@@ -74,7 +80,7 @@ def test_idle_clients_leave_a_faulty_node_and_return_when_it_has_recovered(mode,
         assert not failures(world, shells, put)
     world.resume("n3") if fault == "hung" else world.heal()
     world.timeline.run(FIRST_SECONDS + 4)
-    assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
+    assert not any(avoided_nodes(world, shell) for shell in shells)
 
 
 def test_read_in_flight_moves_away_from_a_hung_node():
@@ -158,7 +164,7 @@ def test_clients_leave_a_node_whose_links_are_all_slow():
     assert not failures(world, shells, put)
     world.heal()
     world.timeline.run(FIRST_SECONDS + 5)
-    assert not any(shell.machine.faulty_members(world.timeline.now) for shell in shells)
+    assert not any(avoided_nodes(world, shell) for shell in shells)
 
 
 @pytest.mark.parametrize("senders", [["n2"], ["n2", "n3"]])
@@ -256,8 +262,8 @@ def test_slow_requests_do_not_drive_a_client_to_an_isolated_node():
     for key in KEYS[:2]:
         shell.submit(put(key))
         world.timeline.run(1.2)
-    assert "n3" in shell.machine.faulty_members(world.timeline.now)
-    assert len(shell.machine.faulty_members(world.timeline.now)) < 3
+    assert "n3" in avoided_nodes(world, shell)
+    assert len(avoided_nodes(world, shell)) < 3
 
 
 def test_cp_requests_are_not_forwarded_to_a_slow_former_leader():
@@ -286,3 +292,29 @@ def test_witness_relays_between_data_centres_whose_link_is_broken():
             assert client.get(key).value == f"{name}".encode()
     world.timeline.run(3)
     assert dict(read(watch)) == {b"%d" % key: b"None" for key in range(20)}
+
+
+def test_witness_relays_between_data_centres_whose_link_has_failed_recently():
+    keyspaces = {"default": Keyspace(name="default", mode="cp", n=2)}
+    world = settled_world(3, keyspaces=keyspaces, sites=Sites.read("east=1,west=1,north=witness"), run_seconds=3)
+    link = [("n1", "n2"), ("n2", "n1")]
+    world.cut(link)
+    world.timeline.run(4)
+    world.heal()
+    world.timeline.run(4)
+    world.cut(link)
+    assert not errors_through(world, ["n1", "n2"], "put", value=b"v", deadline_ms=1000)
+
+
+def test_probation_lasts_while_a_member_occasionally_responds_late():
+    world = cluster()
+    node = world.processes["n1"].node
+    for seconds in (3, *[1.3] * 6):
+        world.hang("n3")
+        world.timeline.run(seconds)
+        world.resume("n3")
+        world.timeline.run(5)
+        assert node.links.marked[Impairment.PROBATION]
+    assert not node.outages.conditions(world.timeline.now)["flapping"]
+    world.timeline.run(FIRST_SECONDS)
+    assert not node.links.marked[Impairment.PROBATION]

@@ -6,8 +6,9 @@ import pytest
 
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch, choose_sources
-from kvbus.client.machine.node_health import NodeHealth
+from kvbus.client.machine.node_health import MissedWrites, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
+from kvbus.client.machine.watch_ranking import nodes_to_avoid
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("nan"), "5"])
@@ -44,4 +45,24 @@ def test_node_misses_the_writes_of_a_blamed_node_only_if_both_report_the_cut(is_
     health = NodeHealth(links, lambda: {name: name for name in "abc"}, is_direct=False)
     health.update()
     assert links.nodes["a"].avoided[Reason.BLAMED] > 0
-    assert health.missing_writes == ["a", "b"] * is_confirmed
+    assert health.missing_writes == dict.fromkeys("ab" * is_confirmed, MissedWrites.ORDINARY)
+
+
+@pytest.mark.parametrize(("cut_off", "avoided"), [("bc", "bca"), ("bcde", "a")])
+def test_watch_avoids_the_lost_peers_of_an_isolated_node_that_still_has_others(cut_off, avoided):
+    links = NodeLinks("abcde")
+    for name, node in links.nodes.items():
+        node.report = LinkReport(unreachable=list(cut_off) if name == "a" else ["a"] * (name in cut_off))
+    health = NodeHealth(links, lambda: {name: name for name in "abcde"}, is_direct=False)
+    health.update()
+    assert set(health.missing_writes) == set(avoided)
+    assert nodes_to_avoid(dict.fromkeys("abcde", Reason.NONE), health.missing_writes, {}) == list(avoided)
+
+
+def test_node_that_has_missed_a_removal_is_blamed_for_its_lost_link():
+    links = NodeLinks("ab")
+    links.nodes["a"].report, links.nodes["b"].report = LinkReport(removals=1), LinkReport(unreachable=["a"])
+    health = NodeHealth(links, lambda: {name: name for name in "ab"}, is_direct=False)
+    health.update()
+    assert [name for name, node in links.nodes.items() if node.avoided[Reason.BLAMED] > 0] == ["b"]
+    assert not health.missing_writes
