@@ -121,6 +121,11 @@ class Process:
         return self._run_token is not None
 
     @property
+    def is_blocked_by_disk(self) -> bool:
+        """Whether the event loop waits for a disk whose fsyncs can take more than a second."""
+        return self.is_up and self._is_busy and max(self.sync_seconds) > 1
+
+    @property
     def is_hung(self) -> bool:
         """Whether the event loop is paused, or is waiting for a stalled disk."""
         return self.is_paused or (self.sync_seconds == STALLED_SYNC_SECONDS and self.is_up and self._is_busy)

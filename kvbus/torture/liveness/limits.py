@@ -47,6 +47,8 @@ class KnownLimits:
         self._staying: set[str] = set()
         # When a healthy member last had another healthy member on probation.
         self._suspected_at = -inf
+        # When each keyspace was added. A slow member can delay the command for longer than the grace period.
+        self._added_at: dict[str, float] = {}
         self._poll()
 
     def record_failure(self, victim: str, fault: VictimFault) -> None:
@@ -64,7 +66,7 @@ class KnownLimits:
 
     def excuses(self, attempt: Attempt) -> bool:
         """Return whether a limit explains that an attempt has failed or was slow."""
-        onsets = self.blocked_at, self._saturated_at, self._removed_at
+        onsets = self.blocked_at, self._saturated_at, self._removed_at, self._added_at[attempt.keyspace]
         if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in onsets):
             return True
         if self._is_tolerably_slow() and not (attempt.error or attempt.node):
@@ -86,7 +88,8 @@ class KnownLimits:
         if self._unformed:
             return True
         if reason == "not_reached":
-            return self._how == "no_outbound"
+            # The victim may also hang after it has accepted a connection, and before it has opened its own.
+            return self._how == "no_outbound" or self._world.processes[name].ended_at < self.blocked_at < inf
         if name in rebuilding:
             return True
         if reason == "catching_up":
@@ -176,11 +179,13 @@ class KnownLimits:
     def _poll(self) -> None:
         world, now = self._world, self._world.timeline.now
         world.timeline.at(now + _POLL_SECONDS, self._poll)
+        for keyspace in self._written_at:
+            self._added_at.setdefault(keyspace, now - _POLL_SECONDS)
         if not self._victim:
             self._has_formed = self._has_formed or all(each.node.is_ready() for each in world.processes.values())
             return
         victim = world.processes[self._victim]
-        if victim.is_hung and self._how != "recurring_hang":
+        if (victim.is_paused or victim.is_blocked_by_disk) and self._how != "recurring_hang":
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
@@ -196,6 +201,10 @@ class KnownLimits:
             number: now for number, group in raft_groups_of(victim).items() if group.role is not Role.FOLLOWER
         }
         self._rebuilding_at |= {name: now for name in world.members() if self._losses.is_pending(name)}
+        if any(entry.is_gone for entry in world.topology.state.entries) and self._victim in world.members():
+            # These members rebuild the replicas of a force-removed member.
+            moves = world.topology.state.moves.values()
+            self._rebuilding_at |= {world.name_of(move.target): now for move in moves if move.source is None}
 
     def _rebuilding(self, since: float) -> set[str]:
         return {name for name, at in self._rebuilding_at.items() if at + 2 * _POLL_SECONDS > since} - {self._victim}
