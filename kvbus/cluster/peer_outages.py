@@ -63,6 +63,7 @@ class PeerOutages:
                     each.record_delay(now)
             peers = mask_of([peer for peer, each in self._failures.items() if now < each.until])
             links.mark(Impairment.PROBATION, peers & self._topology.member_mask)
+            links.flapping = mask_of([peer for peer, each in self._failures.items() if each.is_repeated(now)])
 
     def announce_stop(self, out: Effects) -> None:
         """Notify the connected peers that have not been notified on their current link."""
@@ -78,7 +79,7 @@ class PeerOutages:
         masks = {
             "slow": marked[Impairment.SLOW] & self._links.reachable(),
             "probation": marked[Impairment.PROBATION],
-            "flapping": mask_of([peer for peer, each in self._failures.items() if each.is_repeated(now)]),
+            "flapping": self._links.flapping,
             "restarting": mask_of([peer for peer, each in self._stops.items() if each.is_repeated(now)]),
         }
         return {name: mask & self._topology.member_mask for name, mask in masks.items()}

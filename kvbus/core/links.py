@@ -144,6 +144,8 @@ class Links:
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
+        # The peers that are on probation after repeated outages.
+        self.flapping: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
         self.marked: dict[Impairment, NodeMask] = dict.fromkeys(Impairment, 0)
         self._impaired: NodeMask = 0
@@ -405,10 +407,13 @@ class Links:
         return rank & ~ignored
 
     def ranked(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:
-        """Return the reachable ones of ``nodes``, with the best first. Nodes of equal rank keep their order."""
+        """Return the reachable ones of ``nodes``, with the best first.
+
+        Nodes of equal rank keep their order, except that flapping ones come last.
+        """
         reachable = [node for node in nodes if self._up >> node & 1]
         if self._impaired or self.responsive(now) != self._up:
-            reachable.sort(key=lambda node: self.rank(node, now, need))
+            reachable.sort(key=lambda node: (self.rank(node, now, need), self.flapping >> node & 1))
         return reachable
 
     def best(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:

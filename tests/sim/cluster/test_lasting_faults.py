@@ -318,3 +318,13 @@ def test_probation_lasts_while_a_member_occasionally_responds_late():
     assert not node.outages.conditions(world.timeline.now)["flapping"]
     world.timeline.run(FIRST_SECONDS)
     assert not node.links.marked[Impairment.PROBATION]
+
+
+def test_member_that_has_failed_once_is_preferred_to_one_that_keeps_failing():
+    world = cluster()
+    for name in ("n2", "n2", "n2", "n3"):
+        world.kill(name)
+        world.start(name)
+        world.timeline.run(2)
+    process = world.processes["n1"]
+    assert process.node.links.ranked([1, 2], process.clock.read()[0]) == [2, 1]
