@@ -16,6 +16,7 @@ from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.liveness.clients import DEGRADED, Attempt
 from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.liveness.faults import VictimFault
+from kvbus.torture.plan import RECURRING_FAULTS
 from kvbus.torture.swarm.losses import Losses
 
 _POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
@@ -70,6 +71,9 @@ class KnownLimits:
         if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in onsets):
             return True
         if self._is_tolerably_slow() and not (attempt.error or attempt.node):
+            return True
+        if self._unformed and self._how in RECURRING_FAULTS and not attempt.node:
+            # A routing client tries a member on probation if the others reply with ``no_quorum``.
             return True
         # A slow member stores the outcome of a switch long after the others.
         follows_switch = self.overlaps_switch(attempt.start - GRACE_SECONDS)
@@ -147,6 +151,9 @@ class KnownLimits:
         """Return whether the victim is a partly connected leader, whose entries a witness does not pass on."""
         return bool(self._world.topology.witnesses and self._how in _PARTIAL and self._led_at)
 
+    def _shares_partition_with_victim(self, name: str) -> bool:
+        return any({name, self._victim} <= set(map(self._world.name_of, row)) for row in self._world.topology.owners)
+
     def _is_tolerably_slow(self) -> bool:
         return self._fault is not None and 0 < 2 * self._fault.delay_seconds < _SLOW_ROUND_TRIP_SECONDS
 
@@ -162,6 +169,9 @@ class KnownLimits:
         if self._victim not in replicas:
             return False
         if 2 * len(replicas - self._rebuilding(attempt.start) - {self._victim}) <= len(replicas):
+            return True
+        if self._how == "wrong_mtu" and attempt.node and not self._shares_partition_with_victim(attempt.node):
+            # The member's only large frames for the victim are the requests that it forwards.
             return True
         if not is_cp and attempt.op == "backup":
             # The victim and the removed members may have formed a write quorum on their own.
