@@ -23,12 +23,13 @@ class LinkState(Enum):
 class Reason(IntFlag):
     """The reasons to prefer other nodes, from the mildest to the worst. Each outweighs all milder ones together.
 
-    ``PROBATION`` follows a failure that this client has seen, and ``BLAMED`` a probation that the nodes report.
+    ``PROBATION`` follows a failure that this client has seen, and ``BLAMED`` a probation that the nodes report. Blame
+    weighs more, because it singles a node out, whereas one outage can put many healthy nodes on probation.
     """
 
     NONE = 0
-    BLAMED = auto()
     PROBATION = auto()
+    BLAMED = auto()
     BACKOFF = auto()
     READ_ONLY = auto()
     SUSPECTED = auto()

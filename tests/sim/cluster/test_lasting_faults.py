@@ -328,3 +328,19 @@ def test_member_that_has_failed_once_is_preferred_to_one_that_keeps_failing():
         world.timeline.run(2)
     process = world.processes["n1"]
     assert process.node.links.ranked([1, 2], process.clock.read()[0]) == [2, 1]
+
+
+def test_clients_prefer_restarted_nodes_to_one_that_those_nodes_have_seen_hang():
+    world = cluster()
+    shells = routing_clients(world)
+    for name in ("n1", "n2"):
+        world.kill(name)
+    for name in ("n1", "n2"):
+        world.start(name)
+    world.timeline.run(1)
+    world.hang("n3")
+    world.timeline.run(3)
+    world.resume("n3")
+    world.timeline.run(5)
+    world.hang("n3")
+    assert not failures(world, shells, put)
