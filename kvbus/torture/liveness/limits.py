@@ -40,6 +40,8 @@ class KnownLimits:
         self._unformed: set[int] = set()
         # When the victim's event loop blocked, and when messages began to queue on its links.
         self.blocked_at = self._saturated_at = inf
+        # The times at which a slow disk was blocking the victim's event loop.
+        self._disk_blocks: list[float] = []
         # When the victim last led or tried to lead each Raft group, and when each other member was last rebuilding.
         self._led_at: dict[int, float] = {}
         self._rebuilding_at: dict[str, float] = {}
@@ -71,6 +73,10 @@ class KnownLimits:
         if any(attempt.end > at > attempt.start - GRACE_SECONDS for at in onsets):
             return True
         if self._is_tolerably_slow() and not (attempt.error or attempt.node):
+            return True
+        if not attempt.error and any(
+            attempt.start - _POLL_SECONDS < at < attempt.end < inf for at in self._disk_blocks
+        ):
             return True
         if self._unformed and self._how in RECURRING_FAULTS and not attempt.node:
             # A routing client tries a member on probation if the others reply with ``no_quorum``.
@@ -151,8 +157,14 @@ class KnownLimits:
         """Return whether the victim is a partly connected leader, whose entries a witness does not pass on."""
         return bool(self._world.topology.witnesses and self._how in _PARTIAL and self._led_at)
 
-    def _shares_partition_with_victim(self, name: str) -> bool:
-        return any({name, self._victim} <= set(map(self._world.name_of, row)) for row in self._world.topology.owners)
+    def _notices_wrong_mtu(self, node: str) -> bool:
+        """Return whether replication shows the victim's fault to a member or, if ``node`` is empty, to the clients.
+
+        Clients need the reports of two members in order to tell which end of a link is faulty.
+        """
+        rows = [set(map(self._world.name_of, row)) for row in self._world.topology.owners]
+        peers = {name for row in rows if self._victim in row for name in row} - {self._victim}
+        return node in peers if node else len(peers) > 1
 
     def _is_tolerably_slow(self) -> bool:
         return self._fault is not None and 0 < 2 * self._fault.delay_seconds < _SLOW_ROUND_TRIP_SECONDS
@@ -170,8 +182,7 @@ class KnownLimits:
             return False
         if 2 * len(replicas - self._rebuilding(attempt.start) - {self._victim}) <= len(replicas):
             return True
-        if self._how == "wrong_mtu" and attempt.node and not self._shares_partition_with_victim(attempt.node):
-            # The member's only large frames for the victim are the requests that it forwards.
+        if self._how == "wrong_mtu" and not self._notices_wrong_mtu(attempt.node):
             return True
         if not is_cp and attempt.op == "backup":
             # The victim and the removed members may have formed a write quorum on their own.
@@ -195,7 +206,9 @@ class KnownLimits:
             self._has_formed = self._has_formed or all(each.node.is_ready() for each in world.processes.values())
             return
         victim = world.processes[self._victim]
-        if (victim.is_paused or victim.is_blocked_by_disk) and self._how != "recurring_hang":
+        if self._how == "slow_disk" and victim.is_blocked_by_disk:
+            self._disk_blocks.append(now)
+        if victim.is_hung and self._how != "recurring_hang":
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
