@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, cast
 
 from kvbus.core.faults.partition_spec import LinkDirection, parse_directions, parse_partition
+from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
@@ -40,8 +41,9 @@ class FaultInjector:
         self._link_faults_changed_at = 0.0
         self._has_link_faults = False
         self.recovery_failures: list[str] = []
-        # Backups of the nodes' disks, and the nodes whose disks were replaced and may not have been rebuilt yet.
-        self._copies: dict[str, MemoryDisk] = {}
+        # Backups of the members' disks. A node that rejoins is a new member, which cannot use its earlier backup.
+        self._copies: dict[NodeIndex, MemoryDisk] = {}
+        # The nodes whose disks were replaced and may not have been rebuilt yet.
         self._replaced: dict[str, None] = {}
 
     def schedule(self, faults: tuple[Fault, ...]) -> None:
@@ -237,12 +239,12 @@ class FaultInjector:
         elif kind == "empty_disk":
             _repair_disk(process)
         elif kind == "copy_disk":
-            self._copies[name] = deepcopy(process.disk)
+            self._copies[process.index] = deepcopy(process.disk)
         elif kind == "replace_disk":
             self._replace_disk(name, MemoryDisk())
         elif kind == "restore_disk":
-            if name in self._copies:
-                copied = deepcopy(self._copies[name])
+            if process.index in self._copies:
+                copied = deepcopy(self._copies[process.index])
                 copied.stamped = "restored"
                 self._replace_disk(name, copied)
         elif kind == "break_disk":
