@@ -107,7 +107,10 @@ class KnownLimits:
             return bool(rebuilding) or needs_victim or self._saturated_at < inf
         me, victim = self._world.processes[name], self._world.processes[self._victim]
         moves = [(move.source, move.target) for move in self._world.topology.state.moves.values()]
-        return reason == "rebuilding" and me.ended_at > 0 and (victim.index, me.index) in moves
+        # A leader needs several round trips to make a new replica a voter.
+        learners = {number for number, group in raft_groups_of(me).items() if group.log.learner_generation}
+        awaits_slow_leader = self._how in _SLOW and not learners.isdisjoint(self._led_at)
+        return reason == "rebuilding" and me.ended_at > 0 and (awaits_slow_leader or (victim.index, me.index) in moves)
 
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
