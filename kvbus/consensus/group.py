@@ -64,6 +64,8 @@ _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 _RESPONSES = (AppendResponse, HeartbeatResponse)
 _UNANIMOUS_ELECTIONS = 4
 """The number of election timeouts after a start during which a pre-vote needs all connected members."""
+_MAX_VOTE_DELAY_ELECTIONS = 8
+"""The number of election timeouts by which late votes can extend a candidacy."""
 
 
 class Role(Enum):
@@ -127,6 +129,8 @@ class Group:
         self._leader_contact_at, self._leader_active_at = now - timing.election_seconds, now
         # The votes received as a pre-candidate or a candidate.
         self._votes = VoteTally(self._member_count)
+        # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
+        self._vote_delay = 0.0
         self._connected = connected
         # It becomes -inf as soon as the group has a leader.
         self._unanimous_until = now + _UNANIMOUS_ELECTIONS * timing.election_seconds
@@ -204,9 +208,9 @@ class Group:
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
 
     def _awaited_delay(self) -> float:
-        """Return how long congestion may delay the leader's heartbeats, or the votes for this candidate."""
+        """Return by how long the leader's heartbeats, or the votes for this candidate, may be delayed."""
         if self.role is Role.CANDIDATE:
-            return max((self._delays.get(peer, 0.0) for peer in self._peers), default=0.0)
+            return self._vote_delay + max((self._delays.get(peer, 0.0) for peer in self._peers), default=0.0)
         return 0.0 if self.leader is None else self._delays.get(self.leader, 0.0)
 
     def _advance_pins(self, now: float) -> None:
@@ -381,6 +385,10 @@ class Group:
         elif isinstance(message, VoteResponse):
             if message.is_granted and self.role is Role.CANDIDATE:
                 self._count_vote(peer, message.learner_generation > 0, now, output)
+            elif message.is_granted and self.role is Role.PRE_CANDIDATE:
+                # A vote needs two fsyncs, so a slow disk could make every election time out.
+                seconds = self._timing.election_seconds
+                self._vote_delay = min(2 * self._vote_delay + seconds, _MAX_VOTE_DELAY_ELECTIONS * seconds)
         elif isinstance(message, TimeoutNow) and self.log.is_complete:
             self._campaign(now, output, is_leader_transfer=True)
 
@@ -429,7 +437,7 @@ class Group:
     def _record_leader_contact(self, leader: NodeIndex, now: float, output: Output) -> None:
         if self.leader != leader:
             self._become_follower(now, leader, output)
-            self._unanimous_until = -inf
+            self._unanimous_until, self._vote_delay = -inf, 0.0
             output.leader_changes += 1
         self._leader_contact_at = self._leader_active_at = now
         self._election_at = now + self._election_timeout
@@ -547,7 +555,7 @@ class Group:
             self._become_follower(now, None, output)
             return
         self.role, self.leader_state, self.leader = Role.LEADER, leader_state, self.me
-        self._unanimous_until = -inf
+        self._unanimous_until, self._vote_delay = -inf, 0.0
         output.leader_changes += 1
         for peer in self._peers:
             self._send_append(peer, output)

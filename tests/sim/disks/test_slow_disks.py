@@ -214,3 +214,12 @@ def test_a_backup_does_not_export_ap_records_before_they_are_durable():
     assert not ask(world, "n1", op="admin.export", pin=b"p", partition=0)[0]["ok"]
     recover(world, "n1")
     assert ask(world, "n1", **request)[0]["partitions"] == [0, 1, 2, 3]
+
+
+def test_an_election_ends_if_it_needs_a_vote_whose_fsync_outlasts_the_election_timeout():
+    world = started("cp")
+    leader, slow, healthy = world.owners("default", b"k")
+    world.processes[slow].set_sync_seconds((3.0, 3.0))
+    world.kill(leader)
+    world.timeline.run(40)
+    assert world.client(healthy, deadline_ms=15_000).put(b"k", b"1").rev
