@@ -78,7 +78,8 @@ class KnownLimits:
             attempt.start - _POLL_SECONDS < at < attempt.end < inf for at in self._disk_blocks
         ):
             return True
-        if self._unformed and self._how in RECURRING_FAULTS and not attempt.node:
+        may_lack_majority = self._unformed or self._rebuilding(attempt.start)
+        if may_lack_majority and self._how in (*RECURRING_FAULTS, "slow_link") and not attempt.node:
             # A routing client tries a member on probation if the others reply with ``no_quorum``.
             return True
         # A slow member stores the outcome of a switch long after the others.
