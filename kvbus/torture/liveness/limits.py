@@ -161,7 +161,7 @@ class KnownLimits:
         """Return whether the victim is a partly connected leader, whose entries a witness does not pass on."""
         return bool(self._world.topology.witnesses and self._how in _PARTIAL and self._led_at)
 
-    def _notices_wrong_mtu(self, node: str) -> bool:
+    def _notices_lost_packets(self, node: str) -> bool:
         """Return whether replication shows the victim's fault to a member or, if ``node`` is empty, to the clients.
 
         Clients need the reports of two members in order to tell which end of a link is faulty.
@@ -186,7 +186,7 @@ class KnownLimits:
             return False
         if 2 * len(replicas - self._rebuilding(attempt.start) - {self._victim}) <= len(replicas):
             return True
-        if self._how == "wrong_mtu" and not self._notices_wrong_mtu(attempt.node):
+        if self._how in ("wrong_mtu", "packet_loss") and not self._notices_lost_packets(attempt.node):
             return True
         if not is_cp and attempt.op == "backup":
             # The victim and the removed members may have formed a write quorum on their own.
