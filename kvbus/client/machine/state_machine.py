@@ -43,7 +43,7 @@ from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_S
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
-from kvbus.client.machine.routing import ANY_NODE, RoutingTable
+from kvbus.client.machine.routing import ANY_NODE, RoutingTable, has_left
 from kvbus.client.machine.throttle import AdaptiveThrottle
 from kvbus.client.machine.timeouts import (
     closed_in_flight,
@@ -459,8 +459,8 @@ class ClientMachine:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
             if ClientMachine.on_degraded is not None:
                 ClientMachine.on_degraded(operations)
-        if kind == "topology" and self._discovery is not None:
-            self._discovery.observe(results[0])
+        if kind == "topology":
+            self._on_topology_reply(address, results[0])
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
         is_frame_rejected = reply.get("ok") is not True
@@ -766,6 +766,14 @@ class ClientMachine:
             elif _is_pinned(operations[0]):
                 operations.pop().settle(Unreachable(f"the connection to {address} was lost"))
             self._waiting += operations
+
+    def _on_topology_reply(self, address: str, outcome: Outcome) -> None:
+        """Learn from any reply to ``topology``. A node that has left is avoided, because its topology is frozen."""
+        if self._discovery is not None:
+            self._discovery.observe(outcome)
+        if isinstance(outcome, Mapping) and has_left(outcome, self._handshakes.names().get(address)):
+            self.links.avoid(address, inf, Reason.STOPPING)
+            self._refresh_topology()
 
     def _refresh_topology(self) -> None:
         if self._discovery is not None:

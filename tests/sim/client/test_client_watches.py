@@ -183,6 +183,26 @@ def test_watch_changes_its_relay_when_that_node_leaves_the_cluster():
         assert dict(read(watch)) == items
 
 
+@pytest.mark.parametrize("routing", ["topology", "direct"])
+def test_watch_does_not_keep_using_the_topology_of_a_node_that_has_left(routing):
+    cluster = SimulatedCluster(4, {"default": KEYSPACES["default"]})
+    shell = cluster.world.open_shell("n1", "n2", routing=routing)
+    watch = start(shell)
+    client = cluster.client("n2")
+    client.admin("leave", {"name": "n1"})
+    assert cluster.world.timeline.poll(60, lambda: "n1" not in cluster.world.members())
+    # These crashes put every member on probation, but not the node that has left.
+    for name in ("n2", "n3", "n4") * 3:
+        cluster.kill(name)
+        cluster.start(name)
+        cluster.sleep(2)
+    cluster.add()
+    items = {b"%d" % number: b"v" for number in range(40)}
+    client.put_many(items, raise_on_error=True)
+    cluster.sleep(5)
+    assert dict(read(watch)) == items
+
+
 def test_operations_issued_after_a_watch_without_initial_values_are_reported():
     cluster = SimulatedCluster(3, KEYSPACES)
     cluster.client().put(b"old", b"v")
