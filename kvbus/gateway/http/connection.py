@@ -27,8 +27,15 @@ PATIENCE_SECONDS = 30.0
 _DRAIN_SECONDS = 5.0
 _TINY_SIZES = range(1, 64)
 # Each chunk is matched together with the line break that ends the previous one.
-_TINY_CHUNKS = re.compile(rb"(?is:\r\n0*+(?:%b))+" % b"|".join(rb"%x\r\n%b" % (n, b"." * n) for n in _TINY_SIZES))
-_CHUNK_DATA = re.compile(rb"(?is)\r\n\w+\r\n(%b)" % b"|".join(rb"(?<=[\n0]%x\r\n).{%d}" % (n, n) for n in _TINY_SIZES))
+_TINY_CHUNKS = re.compile(rb"(?s:\r\n0*+(?:%b))+" % b"|".join(rb"(?i:%x)\r\n%b" % (n, b"." * n) for n in _TINY_SIZES))
+_DATA_AFTER_SIZE = b"|".join(rb"(?<=[\n0](?i:%x)\r\n)%b" % (n, b"." * n) for n in _TINY_SIZES)
+_CHUNK_DATA = re.compile(rb"(?s)\r\n[^\r]++\r\n(%b)" % _DATA_AFTER_SIZE)
+_ONE_BYTE_CHUNKS = re.compile(rb"(?s:\r\n1\r\n.)+")
+
+
+def _data_of(chunks: bytearray) -> bytes:
+    """Return the data in a run of tiny chunks. If each chunk holds one byte, the data is every sixth byte."""
+    return bytes(chunks[5::6]) if _ONE_BYTE_CHUNKS.fullmatch(chunks) else b"".join(_CHUNK_DATA.findall(chunks))
 
 
 class _Parser(h11.Connection):
@@ -40,7 +47,7 @@ class _Parser(h11.Connection):
             unread: bytearray = vars(self._receive_buffer)["_data"]
             run = _TINY_CHUNKS.match(unread)
             if run and (chunks := self._receive_buffer.maybe_extract_at_most(run.end())):
-                return h11.Data(b"".join([event.data, *_CHUNK_DATA.findall(chunks)]))
+                return h11.Data(b"".join([event.data, _data_of(chunks)]))
         return event
 
 

@@ -159,12 +159,13 @@ def test_gateway_refuses_too_many_http_headers(gateway):
         assert response.readline().split()[1] == b"431"
 
 
-@pytest.mark.parametrize(("size", "end", "status"), [((1 << 20) + 1, b"0", b"413"), (1 << 20, b"?", b"400")])
-def test_gateway_refuses_a_body_in_chunks_of_one_byte(gateway, size, end, status):
+@pytest.mark.parametrize("size", [1, 4])
+@pytest.mark.parametrize(("excess", "end", "status"), [(1, b"0", b"413"), (0, b"?", b"400")])
+def test_gateway_refuses_a_body_in_tiny_chunks(gateway, size, excess, end, status):
     pid, _, http = gateway
     start = b"PUT /v1/kv/default/k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n"
     with cheap(pid), http.raw() as raw, raw.makefile("rb") as response:
-        raw.sendall(start + b"1\r\na\r\n" * size + end + b"\r\n\r\n")
+        raw.sendall(start + b"%d\r\n%b\r\n" % (size, b"a" * size) * ((1 << 20) // size + excess) + end + b"\r\n\r\n")
         assert response.readline().split()[1] == status
 
 
