@@ -190,7 +190,12 @@ MUTANTS = [
     Mutant("flushed-record-comes-back", "a flushed record hides a newer one", flushed_record_comes_back),
     Mutant("flush-skips-segment", "a flush reads only the last segment", flush_skips_a_segment),
     Mutant("segment-too-many", "a flush removes one log segment too many", segment_too_many),
-    Mutant("input-kept", "a compaction's last input stays in use", input_kept, first_seed=2),
+    Mutant(
+        "input-kept",
+        "a compaction's last input stays in use",
+        input_kept,
+        test="tests/unit/storage/test_lsm_model.py::test_long_workload_with_restarts_preserves_all_writes",
+    ),
     Mutant("block-not-indexed", "a table's time index omits a block", block_not_indexed, by=("machine",), theme=SWARM),
     Mutant("write-not-indexed", "the time index omits new records", write_not_indexed, by=("machine",), theme=SWARM),
 ]
