@@ -164,7 +164,7 @@ class KnownLimits:
     def _notices_lost_packets(self, node: str) -> bool:
         """Return whether replication shows the victim's fault to a member or, if ``node`` is empty, to the clients.
 
-        Clients need the reports of two members in order to tell which end of a link is faulty.
+        A client can identify the faulty member only if two other members report a bad link to it.
         """
         rows = [set(map(self._world.name_of, row)) for row in self._world.topology.owners]
         peers = {name for row in rows if self._victim in row for name in row} - {self._victim}
