@@ -263,10 +263,12 @@ def _run_patterns(
     item = rb"%b|\xd8\x40(?:%b)|(?:%b|\xd8\x40(?:%b))(?:%b)" % (any_tiny, any_tiny, heads, heads, short)
     smallest = [*tiny[:4], *(rb"\xd8\x40" + each for each in tiny[:3])]
     if are_pairs:
-        pair = rb"(?:%b)(?:%b%b)" % (item, item, rb"|\xf6" * allows_null)
+        # Each copy of ``item`` takes milliseconds to compile, so the name and the value share one.
+        pair = (rb"(?!\xf6)(?:%b|\xf6){2}+" if allows_null else rb"(?:%b){2}+") % item
         item, smallest = rb"\x82%b|\x9f%b\xff" % (pair, pair), [rb"\x82%b\x40" % name for name in smallest]
     # The widest arrays consist of the smallest items. A run of equal sizes needs no branch, so it is much faster.
-    runs = {n: [*(each * n for each in smallest), rb"(?:%b){%d}+" % (item, n)] for n in _RUN_LENGTHS}
+    runs = {32 * 32: [rb"(?:%b){32}+" % (each * 32) for each in smallest]}
+    runs |= {n: [*(each * n for each in smallest), rb"(?:%b){%d}+" % (item, n)] for n in _RUN_LENGTHS}
     return [(length, re.compile(b"|".join(forms), re.DOTALL).match) for length, forms in runs.items()]
 
 

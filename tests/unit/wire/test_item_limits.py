@@ -16,7 +16,7 @@ from kvbus.core.typed.values import TypedValue, encode_value, encoded_collection
 from kvbus.core.typed.writes import Edit, max_encoded_bytes
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_READS, DeferredArray, dumps, head
+from kvbus.wire.cbor import ARRAY, BYTES, LARGE_BYTES, MAX_READS, DeferredArray, decode_large_map, dumps, head
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import is_plausible_offer
 from kvbus.wire.request_preview import keys_in, preview
@@ -140,6 +140,13 @@ def test_watch_may_name_every_partition():
 def test_update_may_remove_many_fields():
     pairs = [[b"%d" % (number % 100), None] for number in range(100_000)]
     assert refusals(dumps({"id": 7, "op": "update", "key": b"k", "add": [], "fields": pairs})) == []
+
+
+@pytest.mark.parametrize("pair", [[None, b""], [None, None], [b""], [b"", b"", b""]])
+def test_malformed_pair_among_many_fields_is_not_deferred(pair):
+    valid = [[b"", b""]] * 1100
+    assert decode_large_map(dumps({"fields": valid}))["fields"].length == 1100
+    assert decode_large_map(dumps({"fields": [*valid, pair, *valid]})) == {"fields": [*valid, pair, *valid]}
 
 
 def test_update_with_more_members_than_the_limit_on_items_would_be_too_large_anyway():
