@@ -32,6 +32,10 @@ _POSSIBLE_HEADER = re.compile(rb"[*%~>|$](?:(?<=\$)[0-9]{5}|(?<!\$)(?![^-+0-9]))
 _COMMON_HEADERS = frozenset(b"*%d\r\n" % count for count in range(1, 10))
 _STRING_HEADER = re.compile(rb"\$([0-9]{1,19})")
 _WHOLE_STRING_HEADER = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r\n")
+_RUN_LENGTH = 64
+_ONE_DIGIT_STRING = b"|".join(rb"%d\r\n%b" % (size, b"." * (size + 2)) for size in range(10))
+_RUN_OF_STRINGS = re.compile(rb"(?:\$(?:%b)){%d}" % (_ONE_DIGIT_STRING, _RUN_LENGTH), re.DOTALL)
+"""The requests with the most arguments consist of strings below ten bytes, which are discarded in runs."""
 _HTTP = re.compile(rb"\S+ [/*]\S* HTTP/[0-9]|post\s|host:", re.IGNORECASE)
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0e-\x1f]")
 _WORD = re.compile(rb"""\s*+(?!\Z)([^\s"']*+)(?:"((?:[^"\\]|\\.)*+)"|'((?:\\'|[^'])*+)')?(?!\S)""", re.DOTALL)
@@ -144,7 +148,10 @@ class RequestParser:
         buffer, start, left = self._buffer, self._next_argument, self._arguments_left
         # The position is negative if ``feed`` has dropped an item that was not a bulk string.
         while left and start >= 0 and (header := _WHOLE_STRING_HEADER.match(buffer, start)):
-            start, left = header.end() + int(header[1]) + 2, left - 1
+            if left % _RUN_LENGTH == 0 and (run := _RUN_OF_STRINGS.match(buffer, start)):
+                start, left = run.end(), left - _RUN_LENGTH
+            else:
+                start, left = header.end() + int(header[1]) + 2, left - 1
         if left and (start < 0 or len(buffer) - start >= _LONGEST_HEADER or b"\n" in buffer[start:]):
             raise ProtocolError("a request must be an array of bulk strings")
         self._position, self._next_argument, self._arguments_left = min(start, len(buffer)), start, left

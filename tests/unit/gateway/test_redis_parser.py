@@ -135,6 +135,20 @@ def test_requests_around_an_oversized_one_are_parsed_once(requests, piece_bytes)
     assert parser.buffered_bytes == 0
 
 
+@pytest.mark.parametrize("piece_bytes", [1000, 1 << 20])
+@pytest.mark.parametrize("excess", [1, 64])
+def test_short_arguments_are_discarded_up_to_the_next_request(excess, piece_bytes):
+    words = [b"$0\r\n\r\n$0\r\n"[: number % 10 if number % 200 else 10] for number in range(MAX_ARGUMENTS + excess)]
+    data, parser, parsed = hiredis.pack_command(tuple(words)) + b"PING\r\n", RequestParser(), []
+    parser.feed(data[:20])
+    with pytest.raises(RequestTooLarge):
+        parser.next_request()
+    for start in range(20, len(data), piece_bytes):
+        parser.feed(data[start : start + piece_bytes])
+        parsed += iter(parser.next_request, None)
+    assert parsed == [[b"PING"]]
+
+
 @pytest.mark.parametrize(
     "item", [b"+" + b"x" * MAX_REQUEST_BYTES, b"$3000000\r\n" + bytes(3_000_002) + b"*1\r\n"], ids="ab"
 )
