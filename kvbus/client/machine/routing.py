@@ -126,13 +126,13 @@ class RoutingTable:
         return partition - partition % self._runs.get(keyspace, 1)
 
 
-def has_left(reply: Fields, name: str | None) -> bool:
-    """Return whether a reply to ``topology`` lists ``name`` only as a former member. A name can be used again."""
+def former_members(reply: Fields) -> set[str]:
+    """Return the names that a reply to ``topology`` lists only as former members. A name can be used again."""
     nodes = reply.get("nodes")
     entries = cast("list[object]", nodes) if isinstance(nodes, list) else []
     described = [cast("Fields", entry) for entry in entries if isinstance(entry, Mapping)]
-    statuses = [node.get("status") for node in described if node.get("name") == name]
-    return bool(statuses) and all(status == "gone" for status in statuses)
+    current = {str(node.get("name")) for node in described if node.get("status") != "gone"}
+    return {str(node.get("name")) for node in described} - current
 
 
 def _raft_groups(reply: Fields, partitions: int) -> dict[str, int]:

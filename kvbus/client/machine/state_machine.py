@@ -43,7 +43,7 @@ from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_S
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
-from kvbus.client.machine.routing import ANY_NODE, RoutingTable, has_left
+from kvbus.client.machine.routing import ANY_NODE, RoutingTable, former_members
 from kvbus.client.machine.throttle import AdaptiveThrottle
 from kvbus.client.machine.timeouts import (
     closed_in_flight,
@@ -771,7 +771,7 @@ class ClientMachine:
         """Learn from any reply to ``topology``. A node that has left is avoided, because its topology is frozen."""
         if self._discovery is not None:
             self._discovery.observe(outcome)
-        if isinstance(outcome, Mapping) and has_left(outcome, self._handshakes.names().get(address)):
+        if isinstance(outcome, Mapping) and self._handshakes.names().get(address) in former_members(outcome):
             self.links.avoid(address, inf, Reason.STOPPING)
             self._refresh_topology()
 

@@ -33,6 +33,7 @@ from kvbus.client.api.watch import (
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_health import MissedWrites
 from kvbus.client.machine.node_selection import Reason
+from kvbus.client.machine.routing import former_members
 from kvbus.client.machine.watch_ranking import FeedFailure, nodes_to_avoid
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
@@ -352,7 +353,7 @@ class Watches:
         missing = [partition for partition in range(running.partitions) if partition not in followed]
         failures = {name: failure for name, failure in running.failures.items() if failure.until > now}
         avoided = nodes_to_avoid(self._transport.member_faults(now), self._missed, failures)
-        gone = [node["name"] for node in nodes if node.get("status") == "gone"]
+        gone = former_members(topology)
         relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace
         sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)
