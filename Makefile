@@ -54,9 +54,9 @@ test-data: $(TOOLS)
 # Some of the slow tests measure time, so they run alone. The matrix takes too long for one worker.
 MATRIX := tests/sim/disks/test_full_disk_matrix.py
 test-nightly: $(TOOLS)
+	@$(PYTEST) -m slow
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal $(MATRIX)
 	@$(PYTEST) $(PARALLEL) --ignore $(MATRIX) --tier nightly
-	@$(PYTEST) -m slow
 	@$(BIN)/kvbus torture --mode ap --seeds 26-60 --seconds 4
 	@$(BIN)/kvbus torture --mode cp --seeds 26-40 --seconds 4
 	@$(BIN)/kvbus torture --theme swarm --seeds 11-60
