@@ -15,7 +15,7 @@ leader         Replicates and commits entries, and confirms reads. Steps down if
 The replica follows these rules:
 
 - Votes, vote requests and AppendEntries responses are sent only after the state that they report is durable.
-  AppendEntries requests are sent immediately.
+  AppendEntries requests are sent immediately. The response to a pre-vote waits only for a vote in an open election.
 - A committed entry is applied even if this replica's own copy is not durable yet. This is safe because a majority
   has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
@@ -483,11 +483,13 @@ class Group:
             if is_granted:
                 self._reset_election_timer(now)
         term = message.term if is_granted else log.term
+        # A pre-vote promises nothing. However, if it overtook a vote, it would end the election that needs that vote.
+        supports_candidate = self.leader is None and log.vote not in (0, self.me + 1)
         self._send(
             output,
             peer,
             VoteResponse(term, is_granted, message.is_pre_vote, log.learner_generation),
-            log.hard_state_lsn,
+            IMMEDIATELY if message.is_pre_vote and not supports_candidate else log.hard_state_lsn,
         )
 
     # ── elections ──

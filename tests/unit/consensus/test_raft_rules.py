@@ -69,6 +69,23 @@ def test_vote_is_sent_only_once_it_is_durable() -> None:
     assert replica.commit() == [(1, VoteResponse(5, True, False))]
 
 
+def test_slow_disk_does_not_delay_the_response_to_a_pre_vote() -> None:
+    follower, candidate = Replica(), Replica()
+    follower.hear(1, Heartbeat(4, 1, 0, 0))
+    follower.now += 1.01
+    assert follower.hear(2, RequestVote(5, 0, 0, is_pre_vote=True)) == [(2, VoteResponse(5, True, True))]
+    candidate.wait(3.0)
+    candidate.hear(1, VoteResponse(1, True, True))
+    assert candidate.hear(2, RequestVote(1, 0, 0, is_pre_vote=True)) == [(2, VoteResponse(1, False, True))]
+
+
+def test_pre_vote_does_not_overtake_a_vote_in_an_open_election() -> None:
+    replica = Replica()
+    replica.hear(1, RequestVote(5, 0, 0))
+    assert replica.hear(2, RequestVote(6, 0, 0, is_pre_vote=True)) == []
+    assert replica.commit() == [(1, VoteResponse(5, True, False)), (2, VoteResponse(6, True, True))]
+
+
 def test_a_candidates_own_vote_counts_when_it_is_durable() -> None:
     """Figure 2, as above. After a power cut, the candidate could otherwise vote for another node in the same term."""
     replica = Replica()
