@@ -193,7 +193,11 @@ class Group:
             if now >= self._election_at:
                 if now < self._election_at + self._awaited_delay():
                     return now + self._timing.heartbeat_seconds
-                self._start_pre_vote(now, output)
+                if self._is_storing_vote:
+                    # The election has not failed, because the vote or the request for votes has not been sent yet.
+                    self._reset_election_timer(now)
+                else:
+                    self._start_pre_vote(now, output)
         elif self.log.learner_generation > leader_state.learner_generation:
             # The leader has lost state during its term.
             self._become_follower(now, None, output)
@@ -206,6 +210,11 @@ class Group:
             self._promote_learners(leader_state, now, output)
             self._advance_commit_and_reads(output)
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
+
+    @property
+    def _is_storing_vote(self) -> bool:
+        """Whether an election may be waiting for this replica's disk."""
+        return self.leader is None and self.log.has_unsynced_vote
 
     def _awaited_delay(self) -> float:
         """Return by how long the leader's heartbeats, or the votes for this candidate, may be delayed."""
@@ -484,12 +493,11 @@ class Group:
                 self._reset_election_timer(now)
         term = message.term if is_granted else log.term
         # A pre-vote promises nothing. However, if it overtook a vote, it would end the election that needs that vote.
-        supports_candidate = self.leader is None and log.vote not in (0, self.me + 1)
         self._send(
             output,
             peer,
             VoteResponse(term, is_granted, message.is_pre_vote, log.learner_generation),
-            IMMEDIATELY if message.is_pre_vote and not supports_candidate else log.hard_state_lsn,
+            IMMEDIATELY if message.is_pre_vote and not self._is_storing_vote else log.hard_state_lsn,
         )
 
     # ── elections ──

@@ -85,7 +85,7 @@ class GroupLog:
         self.last_term = self.term_at(self.last_index)
         self.durable_index = self.last_index if self.is_complete else 0
         self.size_bytes = _size(self.entries(self.first_index, self.last_index))
-        self.hard_state_lsn = self.append_lsn = Lsn(0)
+        self.hard_state_lsn = self.append_lsn = self._durable_lsn = Lsn(0)
         self._unsynced.clear()
 
     @property
@@ -274,6 +274,7 @@ class GroupLog:
 
     def persisted(self, lsn: Lsn) -> None:
         """Record that the commit log is durable up to ``lsn``."""
+        self._durable_lsn = lsn
         if self._unsynced and self.append_lsn <= lsn:
             self.durable_index = self.last_index
             self._unsynced.clear()
@@ -286,6 +287,11 @@ class GroupLog:
         assert self.last_term == self.term_at(self.last_index), "the cached term is that of the last entry"
         if self.is_complete:
             assert self.first_index - 1 <= self.applied_index <= self.last_index, "unapplied entries are in the log"
+
+    @property
+    def has_unsynced_vote(self) -> bool:
+        """Whether the replica has voted in its term, and its hard state is not durable yet."""
+        return self.vote > 0 and self.hard_state_lsn > self._durable_lsn
 
     def is_unsynced(self, durable_lsn: Lsn) -> bool:
         """Return whether this group has written anything after the LSN ``durable_lsn``."""

@@ -216,9 +216,11 @@ def test_a_backup_does_not_export_ap_records_before_they_are_durable():
     assert ask(world, "n1", **request)[0]["partitions"] == [0, 1, 2, 3]
 
 
-def test_an_election_ends_if_it_needs_a_vote_whose_fsync_outlasts_the_election_timeout():
+@pytest.mark.parametrize("is_slow_first", [True, False])
+def test_an_election_ends_if_it_needs_a_vote_whose_fsync_outlasts_the_election_timeout(is_slow_first):
     world = started("cp")
-    leader, slow, healthy = world.owners("default", b"k")
+    leader, *followers = world.owners("default", b"k")
+    slow, healthy = followers if is_slow_first else reversed(followers)
     world.processes[slow].set_sync_seconds((3.0, 3.0))
     world.kill(leader)
     world.timeline.run(40)

@@ -70,13 +70,20 @@ def test_vote_is_sent_only_once_it_is_durable() -> None:
 
 
 def test_slow_disk_does_not_delay_the_response_to_a_pre_vote() -> None:
-    follower, candidate = Replica(), Replica()
+    follower = Replica()
     follower.hear(1, Heartbeat(4, 1, 0, 0))
     follower.now += 1.01
     assert follower.hear(2, RequestVote(5, 0, 0, is_pre_vote=True)) == [(2, VoteResponse(5, True, True))]
+
+
+def test_election_does_not_time_out_before_the_requests_for_votes_are_sent() -> None:
+    candidate = Replica()
     candidate.wait(3.0)
     candidate.hear(1, VoteResponse(1, True, True))
-    assert candidate.hear(2, RequestVote(1, 0, 0, is_pre_vote=True)) == [(2, VoteResponse(1, False, True))]
+    assert candidate.wait(3.0) == []
+    assert {each for _, each in candidate.commit()} == {RequestVote(1, 0, 0)}
+    candidate.hear(1, VoteResponse(1, True, False))
+    assert candidate.group.leader_state is not None
 
 
 def test_pre_vote_does_not_overtake_a_vote_in_an_open_election() -> None:
