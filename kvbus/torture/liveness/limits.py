@@ -19,7 +19,7 @@ from kvbus.torture.liveness.faults import VictimFault
 from kvbus.torture.plan import RECURRING_FAULTS
 from kvbus.torture.swarm.losses import Losses
 
-_POLL_SECONDS, _ELECTION_SECONDS = 0.1, 2.0
+_POLL_SECONDS, _PROMOTION_SECONDS, _ELECTION_SECONDS = 0.1, 1.0, 2.0
 _SLOW = ("slow_link", "slow_disk")
 _PARTIAL = ("partly_connected", "flapping_peer_link")
 _SLOW_ROUND_TRIP_SECONDS = 0.5
@@ -52,6 +52,8 @@ class KnownLimits:
         self._suspected_at = -inf
         # When each keyspace was added. A slow member can delay the command for longer than the grace period.
         self._added_at: dict[str, float] = {}
+        # When each member was first seen in each of its Raft groups.
+        self._joined_at: dict[tuple[str, int], float] = {}
         self._poll()
 
     def record_failure(self, victim: str, fault: VictimFault) -> None:
@@ -108,10 +110,8 @@ class KnownLimits:
             return bool(rebuilding) or needs_victim or self._saturated_at < inf
         me, victim = self._world.processes[name], self._world.processes[self._victim]
         moves = [(move.source, move.target) for move in self._world.topology.state.moves.values()]
-        # A leader needs several round trips to make a new replica a voter.
-        learners = {number for number, group in raft_groups_of(me).items() if group.log.learner_generation}
-        awaits_slow_leader = self._how in _SLOW and not learners.isdisjoint(self._led_at)
-        return reason == "rebuilding" and me.ended_at > 0 and (awaits_slow_leader or (victim.index, me.index) in moves)
+        resumes_takeover = me.ended_at > 0 and (victim.index, me.index) in moves
+        return reason == "rebuilding" and (resumes_takeover or self._awaits_promotion(name))
 
     def forbids_removal(self) -> bool:
         """Return whether the victim must be replaced, because its force-removal is refused by design."""
@@ -150,6 +150,16 @@ class KnownLimits:
             if process.is_up and process.node.lacks_data() and (self._how in _SERVES_REBUILDS or not needs_victim):
                 overdue.append(name)
         return overdue
+
+    def _awaits_promotion(self, name: str) -> bool:
+        """Return whether a member has a new replica that its leader has had no time to make a voter."""
+        now = self._world.timeline.now
+        return any(
+            now < self._joined_at.get((name, number), now) + _PROMOTION_SECONDS
+            or (self._how in _SLOW and number in self._led_at)
+            for number, group in raft_groups_of(self._world.processes[name]).items()
+            if group.log.learner_generation
+        )
 
     def _is_prompt_across_dcs(self, scan: Attempt) -> bool:
         """Return whether a CP scan was as fast as it can be if it reads one remote Raft group after another."""
@@ -206,6 +216,9 @@ class KnownLimits:
         world.timeline.at(now + _POLL_SECONDS, self._poll)
         for keyspace in self._written_at:
             self._added_at.setdefault(keyspace, now - _POLL_SECONDS)
+        for name, process in world.processes.items():
+            for number in raft_groups_of(process):
+                self._joined_at.setdefault((name, number), now)
         if not self._victim:
             self._has_formed = self._has_formed or all(each.node.is_ready() for each in world.processes.values())
             return
