@@ -75,7 +75,7 @@ class Overloaded:
 
 
 class Flow:
-    """The queued requests of one connection to one keyspace, in the order of their arrival.
+    """The queued scans, or the other queued requests, of one connection to one keyspace, in the order of their arrival.
 
     Attributes:
         window: The window of the keyspace.

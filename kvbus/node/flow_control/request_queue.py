@@ -84,7 +84,8 @@ class RequestQueue:
         self.refusals: list[tuple[ClientOrigin, bytes]] = []
         self._tick_cost, self._min_window = tick_cost, tick_cost * _WINDOW_TICKS
         self._light_cost, self._scan_cost = tick_cost * _LIGHT_TICKS, tick_cost * _SCAN_TICKS
-        self._flows: dict[tuple[bytes, str], Flow] = {}
+        # Scans have their own flows, because one unavailable partition stalls them all.
+        self._flows: dict[tuple[bytes, str, bool], Flow] = {}
         self._windows: dict[str, Window] = {}
         # Each flow that has queued requests appears exactly once.
         self._turns: deque[Flow] = deque()
@@ -147,10 +148,10 @@ class RequestQueue:
         if now >= self._sweep_at:
             self._forget_idle_flows(now)
         keyspace, is_write, keys, deadline_ms, encoded_id = preview(body, self.parser.keyspaces)
-        if (flow := self._flows.get((client, keyspace))) is None:
-            window = self._windows.get(keyspace) or self._windows.setdefault(keyspace, Window(self._min_window))
-            flow = self._flows[client, keyspace] = Flow(client, keyspace, window)
         is_scan = keys is None
+        if (flow := self._flows.get((client, keyspace, is_scan))) is None:
+            window = self._windows.get(keyspace) or self._windows.setdefault(keyspace, Window(self._min_window))
+            flow = self._flows[client, keyspace, is_scan] = Flow(client, keyspace, window)
         cost = self._scan_cost if keys is None else keys if size < _UNIT_BYTES else max(keys, size // _UNIT_BYTES)
         if not (is_overloaded := flow.refuses(cost)):
             count, used_bytes = self._usage.get(client, (0, 0))

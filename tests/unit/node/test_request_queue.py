@@ -404,6 +404,21 @@ def test_scans_that_complete_nothing_do_not_double_the_window():
     assert server.queue.count == 14
 
 
+@pytest.mark.parametrize("keys", [1, BATCH])
+@pytest.mark.parametrize("scans", [2, 16])
+def test_stalled_scans_do_not_delay_the_other_requests_of_their_connection(scans, keys):
+    server = Server()
+    server.stalled = {b"heavy"}
+    for number in range(scans):
+        server.push(b"heavy", dumps({"id": b"s%d" % number, "op": "scan"}))
+    server.run(0.1)
+    server.stalled = set()
+    put = server.send(keys, op="mput")
+    server.run(0.05)
+    assert put in server.results
+    assert server.outcomes([put]) == {"ok": 1}
+
+
 def test_client_whose_requests_stall_leaves_room_in_the_window():
     server = Server(rate=50_000)
     server.stalled = {b"stuck"}
