@@ -43,6 +43,7 @@ from kvbus.errors import (
     ClientError,
     ConfigError,
     Internal,
+    StaleEpoch,
     TooLarge,
     Unauthorized,
     UnknownKeyspace,
@@ -481,13 +482,15 @@ class Watches:
             running.watch.fail(error)
             return
         running.feeds.remove(feed)
-        # Back off, because every new feed reads all of its keys again.
+        cause = error.details.get("cause")
+        has_moved = feed.has_replied and isinstance(error, StaleEpoch) and cause is None
+        # Back off, because every new feed reads all of its keys again. The move of a replica does not recur.
         # A watch that is starting retries quickly, because its caller is waiting.
-        is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
+        is_repeated = running.watch.has_started and not has_moved and now - feed.started_at < _AVOID_SECONDS
         running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
-        if (cause := error.details.get("cause")) != SWITCHED:
+        if cause != SWITCHED:
             running.failures[name] = FeedFailure(now + running.pause + _AVOID_SECONDS, cause == NO_LEADER)
 
 
