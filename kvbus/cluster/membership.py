@@ -121,6 +121,8 @@ class Membership:
         self._engine, self._reserve = context.engine, reserve_of(context.engine)
         # The latest report of each peer. The node asks for reports while it is about to add a replica to a partition.
         self._reports: dict[NodeIndex, Report] = {}
+        # The peers that have not answered the latest query. They may have failed since their previous report.
+        self._awaited_reports: NodeMask = 0
         # The epoch of the document that each peer is known to have.
         self._peer_epochs: dict[NodeIndex, int] = {}
         self._announce_at = 0.0
@@ -375,6 +377,10 @@ class Membership:
                 for removal in self._force_removals.values():
                     if removal.query_id == query_id:
                         removal.record_report(peer, report, now)
+                is_last = self._awaited_reports == 1 << peer
+                self._awaited_reports &= ~(1 << peer)
+                if is_last:
+                    self._propose_automatic_change(now)
             elif not self._unconfirmed_by(self._paxos.state.document):
                 self._paxos.receive(peer, frame, now, partial(self._send, out))
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
@@ -464,9 +470,18 @@ class Membership:
         if any(adds_replica(document, partition) for partition in to_copy):
             for node in document.current_members():
                 self._send(out, node, query_frame(0))
+            # The node decides when the last report arrives. If some peers have stayed silent, it decides without them.
+            asked = self._topology.member_mask & self._links.reachable() & ~(1 << self._me)
+            self._awaited_reports = self._awaited_reports & asked or asked
         else:
-            self._reports.clear()
-        if not self._is_proposing and (change := self._next_automatic_change(document, now)) is not None:
+            self._reports, self._awaited_reports = {}, 0
+        self._propose_automatic_change(now)
+
+    def _propose_automatic_change(self, now: float) -> None:
+        document = self._paxos.state.document
+        if self._is_proposing or document.epoch > self._topology.epoch:
+            return
+        if (change := self._next_automatic_change(document, now)) is not None:
             self._is_proposing = True
             self._paxos.changes.append(Change(partial(self._apply_if_confirmed, change), self._automatic_change_done))
 
@@ -488,7 +503,7 @@ class Membership:
             finished, copied = finished if finished == incoming else [], copied if copied == to_copy else []
         copied = self._keeping_quorums(copied) if copied and now >= self._joins_end_at else []
         if finished or copied:
-            return partial(changes.advance_moves, target=me, finished=finished, copied=copied)
+            return partial(self._advance_moves, document.epoch, finished, copied)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
             if changes.finish_decommission(document, me) is document:
                 return None
@@ -499,13 +514,21 @@ class Membership:
                 return partial(changes.finish_decommission, node=me)
         return None
 
+    def _advance_moves(
+        self, checked_epoch: int, finished: Sequence[int], copied: Sequence[int], document: Document
+    ) -> Document:
+        """Report progress. A proposal that has lost to another one is repeated later, so it checks the quorums anew."""
+        if document.epoch > checked_epoch:
+            copied = self._keeping_quorums(copied)
+        return changes.advance_moves(document, target=self._me, finished=finished, copied=copied)
+
     def _keeping_quorums(self, partitions: Sequence[int]) -> list[int]:
         """Return the ``partitions`` whose quorums can still be met when this node becomes an owner."""
         topology = self._topology
         peers = mask_of([peer for peer, epoch in self._peer_epochs.items() if epoch >= topology.epoch])
         # Some versions without the feature send no reports.
-        unreported = [p for p in self._peer_epochs if p not in self._reports and self._peer_supports(p, RAISE_REPLICAS)]
-        peers &= self._links.reachable() & ~mask_of(unreported)
+        exempt = mask_of([peer for peer in self._peer_epochs if not self._peer_supports(peer, RAISE_REPLICAS)])
+        peers &= self._links.reachable() & (exempt | mask_of(list(self._reports)) & ~self._awaited_reports)
         has_raft_groups = self._change_requests.raft_mode(topology.state) is not None
         return [
             partition
