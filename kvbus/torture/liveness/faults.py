@@ -20,12 +20,14 @@ class VictimFault:
 
     Attributes:
         delay_seconds: The delay that the fault adds to each direction of the victim's links.
+        peers: The nodes whose links to the victim a network fault affects.
     """
 
     def __init__(self, plan: Plan, world: World, operator: Operator, rng: Random) -> None:
         self._plan, self._world, self._operator, self._rng = plan, world, operator, rng
         self.how = next((str(fault.params["how"]) for fault in plan.faults if "how" in fault.params), "")
         self.delay_seconds = 0.0
+        self.peers: list[int] = []
         self._has_ended = False
 
     def inject(self, victim: str, members: list[str]) -> None:
@@ -37,6 +39,7 @@ class VictimFault:
         else:
             # The fault also affects the links to the nodes that join later.
             peers = [peer for peer in range(2 * len(self._plan.names())) if peer != me]
+        self.peers = peers
         outbound: list[Direction] = [(me, peer) for peer in peers]
         inbound: list[Direction] = [(peer, me) for peer in peers]
         peer_links, client_links = outbound + inbound, [(me, CLIENTS_END), (CLIENTS_END, me)]

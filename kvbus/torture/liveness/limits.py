@@ -48,7 +48,7 @@ class KnownLimits:
         # When a switch was last in progress, and when one of the members that were not leaving was force-removed.
         self._switching_at = self._removed_at = -inf
         self._staying: set[str] = set()
-        # When a healthy member last had another healthy member on probation.
+        # When a member last had a healthy member on probation, although their link is intact.
         self._suspected_at = -inf
         # When each keyspace was added. A slow member can delay the command for longer than the grace period.
         self._added_at: dict[str, float] = {}
@@ -230,7 +230,10 @@ class KnownLimits:
         if any(len(link.backlog) > 1 for link in victim.peers.values()):
             self._saturated_at = min(self._saturated_at, now)
         others = [each for each in world.processes.values() if each is not victim and each.is_up]
-        if any(each.node.links.marked[Impairment.PROBATION] & ~(1 << victim.index) for each in others):
+        # If the other members have restarted, only the victim remembers their crashes.
+        spared = sum(1 << each.index for each in others if self._fault and each.index not in self._fault.peers)
+        intact_links = [(victim, spared), *((each, ~(1 << victim.index)) for each in others)]
+        if any(each.node.links.marked[Impairment.PROBATION] & peers for each, peers in intact_links):
             self._suspected_at = now
         if world.topology.state.switch is not None:
             self._switching_at = now
