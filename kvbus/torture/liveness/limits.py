@@ -119,8 +119,8 @@ class KnownLimits:
         if self._leads_beside_witness():
             # The victim and the witness may have acknowledged writes that no other replica has.
             return True
-        if len(self._world.members()) == 2:
-            # The other member is no majority.
+        if len(self._world.members()) == 2 or topology.state.voters() == [topology.index[self._victim]]:
+            # The other members are no majority.
             return True
         return self._victim in topology.names(topology.witnesses) or bool(self._unformed) or self.is_second_loss()
 
