@@ -39,6 +39,8 @@ _SAMPLES = 128
 _REFRESH_SAMPLES = 32
 _MARK_BYTES = 1 << 20
 _MIN_LAG_SECONDS, _MAX_LAG_SECONDS = 0.15, 0.55
+_READ_SECONDS = 0.05
+"""The time in which a node reads the frames that have arrived while it was blocked."""
 _CONGESTION_SECONDS = 1.0
 """How long a link counts as congested after the last report."""
 
@@ -128,6 +130,7 @@ class Links:
         self.me = me
         self.dc = dc
         self.silent_after = silent_after
+        self._postponed_until = -inf
         # No peer can become silent, and no congestion can end, before this time.
         self.next_silence = inf
         # Whether a peer was silent when ``next_silence`` was last computed. If none was, all peers are responsive until
@@ -246,6 +249,16 @@ class Links:
             if now >= link.silent_at:
                 mask &= ~(1 << peer)
         return mask
+
+    def postpone_silence(self, now: float) -> None:
+        """Give the peers that are about to become silent a moment more, but only once. Call :meth:`poll` next."""
+        previous, self._postponed_until = self._postponed_until, now + _READ_SECONDS
+
+        def postponed(at: float) -> float:
+            return self._postponed_until if self.next_silence <= at <= now and at > previous else at
+
+        for link in self._links:
+            link.silent_at, link.stalled_at = postponed(link.silent_at), postponed(link.stalled_at)
 
     def poll(self, now: float) -> bool:
         """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""

@@ -225,3 +225,11 @@ def test_an_election_ends_if_it_needs_a_vote_whose_fsync_outlasts_the_election_t
     world.kill(leader)
     world.timeline.run(40)
     assert world.client(healthy, deadline_ms=15_000).put(b"k", b"1").rev
+
+
+def test_blocked_coordinator_does_not_mistake_its_peers_for_silent(monkeypatch):
+    monkeypatch.setattr(ApMode, "steps_during_commits", False)
+    world = started("ap")
+    world.processes["n1"].set_sync_seconds((0.8, 0.8))
+    client = world.client("n1")
+    assert [client.put(b"%d" % number, b"v").degraded for number in range(3)] == [False] * 3
