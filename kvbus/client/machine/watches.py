@@ -43,7 +43,7 @@ from kvbus.errors import (
     ClientError,
     ConfigError,
     Internal,
-    StaleEpoch,
+    NoQuorum,
     TooLarge,
     Unauthorized,
     UnknownKeyspace,
@@ -69,6 +69,8 @@ _REPEAT_SECONDS = 0.02
 _PAUSE_SECONDS = 0.1
 _AVOID_SECONDS = 2.0
 """How long a watch avoids a failed node after its backoff. This is also the longest backoff after repeated failures."""
+_UNAVAILABLE_SECONDS = 0.4
+"""The longest backoff while the replicas are unavailable. Such attempts are cheap, because they read no keys."""
 _CONNECT_SECONDS = 0.3
 """How long a new client's watches wait for connections to the members before they use a relay."""
 _REUSE_SECONDS = 1.0
@@ -482,15 +484,14 @@ class Watches:
             running.watch.fail(error)
             return
         running.feeds.remove(feed)
-        cause = error.details.get("cause")
-        has_moved = feed.has_replied and isinstance(error, StaleEpoch) and cause is None
-        # Back off, because every new feed reads all of its keys again. The move of a replica does not recur.
+        # Back off, because every new feed reads all of its keys again.
         # A watch that is starting retries quickly, because its caller is waiting.
-        is_repeated = running.watch.has_started and not has_moved and now - feed.started_at < _AVOID_SECONDS
-        running.pause = min(2 * running.pause, _AVOID_SECONDS) if is_repeated else _PAUSE_SECONDS
+        is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
+        longest = _UNAVAILABLE_SECONDS if isinstance(error, NoQuorum) and not feed.has_replied else _AVOID_SECONDS
+        running.pause = min(2 * running.pause, longest) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
-        if cause != SWITCHED:
+        if (cause := error.details.get("cause")) != SWITCHED:
             running.failures[name] = FeedFailure(now + running.pause + _AVOID_SECONDS, cause == NO_LEADER)
 
 
