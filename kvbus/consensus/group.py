@@ -341,7 +341,10 @@ class Group:
         if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
         # Writes pause meanwhile, so the target gets half of the time to catch up, and the rest only for its election.
-        leader_state.begin_transfer(target, now + self._timing.election_seconds / 2)
+        # A leader whose own links are slow needs a round trip, or it could never hand over under load.
+        election_seconds, round_trip_seconds = self._timing.election_seconds, leader_state.round_trip(self._timing)
+        catch_up_seconds = min(max(election_seconds / 2, round_trip_seconds), 2 * election_seconds)
+        leader_state.begin_transfer(target, now + catch_up_seconds)
         self._maybe_send_timeout_now(leader_state, output)
         return True
 
@@ -607,7 +610,10 @@ class Group:
             self._commit_to(leader_state.quorum_commit_index(), output)
         if self._catch_up is not None and self.has_committed_in_term:
             self._catch_up = None
-        if 0 < self.log.learner_generation == leader_state.learner_generation and self.has_committed_in_term:
+        # Beside a member with a full disk, the no-op entry cannot be committed until the leader is a voter.
+        if 0 < self.log.learner_generation == leader_state.learner_generation and (
+            self.has_committed_in_term or leader_state.is_confirmed()
+        ):
             with suppress(ReadOnly):
                 self.log.promote()
         if leader_state.pending_reads and self.has_committed_in_term and (tokens := leader_state.pop_confirmed_reads()):

@@ -295,6 +295,14 @@ class LeaderState:
         lag = self._log.last_index - follower.match_index
         return not follower.learner_generation and (not lag or (lag <= _MAX_APPEND_ENTRIES and not follower.is_probing))
 
+    def is_confirmed(self) -> bool:
+        """Return whether the no-op entry is durable here, and a quorum has acknowledged a heartbeat of this term."""
+        return self._log.durable_index >= self.noop_index and self._confirmed_round() > 0
+
+    def round_trip(self, timing: Timing) -> float:
+        """Return a generous estimate of the seconds that a quorum takes to respond, from the heartbeats in flight."""
+        return 2 * (self.round - self._confirmed_round()) * timing.heartbeat_seconds
+
     def new_learners(self) -> list[Progress]:
         """Return the learners for which no promotion entry has been appended yet."""
         return [
