@@ -609,6 +609,8 @@ class World:
     def _on_topology_change(self, process: Process) -> None:
         self.topology_changed_at = self.timeline.now
         process.assembly.handshake.topology_changed()
+        if process.assembly.handshake.has_unsaved_state:
+            process.directory.remember_peers(process.assembly.handshake)
         self._connect(process)
 
     def _connect(self, process: Process) -> None:

@@ -151,6 +151,7 @@ class Handshake:
             self._replaced.pop(name, None)
             self.rollbacks.peers.pop(name, None)
             self.features.pop(name, None)
+            self.has_unsaved_state = True
         self._ids = dict(self._members)
 
     def hello_to(self, member: str) -> Hello:
