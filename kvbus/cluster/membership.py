@@ -517,7 +517,7 @@ class Membership:
     def _advance_moves(
         self, checked_epoch: int, finished: Sequence[int], copied: Sequence[int], document: Document
     ) -> Document:
-        """Report progress. A proposal that has lost to another one is repeated later, so it checks the quorums anew."""
+        """Return the document with the moves advanced. Check the quorums again if the topology has changed."""
         if document.epoch > checked_epoch:
             copied = self._keeping_quorums(copied)
         return changes.advance_moves(document, target=self._me, finished=finished, copied=copied)
