@@ -166,7 +166,9 @@ class Links:
         self.is_refused = False
         # True if this node stays apart from all peers, to preserve committed writes that they have lost.
         self.is_diverged = False
-        self._was_accepted = self._has_left = False
+        # The peers that have accepted this node since it started.
+        self._accepted_by: NodeMask = 0
+        self._has_left = False
         # True once another member has reported that this node is no longer a member.
         self.is_removal_confirmed = False
 
@@ -181,7 +183,8 @@ class Links:
         if link.is_up and not is_up:
             self.lost_total += 1
         if is_up and not self._has_left:
-            self._was_accepted, self.rejected_reason, self.is_refused = True, "", False
+            self._accepted_by |= 1 << peer
+            self.rejected_reason, self.is_refused = "", False
         link.is_up = is_up
         link.outstanding = 0
         link.silent_at = link.stalled_at = inf
@@ -196,7 +199,7 @@ class Links:
         If no peer has accepted this node since it started, the node stops serving clients, because their writes would
         never be replicated.
         """
-        if not (self._was_accepted or self._has_left or self.is_diverged):
+        if not (self._accepted_by or self._has_left or self.is_diverged):
             self.rejected_reason = f"no other member has accepted this node: {reason}"
             self.is_refused = not is_presumed
 
@@ -222,6 +225,10 @@ class Links:
         """
         self.is_removal_confirmed |= is_confirmed
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
+
+    def has_met(self, nodes: NodeMask) -> bool:
+        """Return whether each peer among ``nodes`` has accepted this node since it started."""
+        return not nodes & ~(self._accepted_by | 1 << self.me)
 
     def reachable(self) -> NodeMask:
         """Return the nodes that frames can be sent to. It always includes this node."""

@@ -138,8 +138,8 @@ def epoch_continued_after_crash() -> None:
     """A node continues any of its own epochs that it finds in a record (riak_kv issue 679)."""
     original = EpochLease.__init__
 
-    def begin(self: EpochLease, *block: int) -> None:
-        original(self, *block)
+    def begin(self: EpochLease, *arguments: Any) -> None:
+        original(self, *arguments)
         self.floor = 0
 
     replace_method(EpochLease, "__init__", begin)

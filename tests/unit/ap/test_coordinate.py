@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.errors import BadRequest, TooManySiblings
+from kvbus.errors import BadRequest, NoQuorum, TooManySiblings
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY, VECTOR_OF_ONE, Context, Dot, join_all
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record, spans
 from kvbus_modes.ap.versions.siblings import EpochLease, EpochsExhausted, coordinate, merge, read
@@ -104,6 +104,14 @@ def test_a_context_with_an_epoch_never_issued_is_rejected_as_forged() -> None:
             put(current, lease, context_of(((SX, 6), 1)))
     put(record, lease, context_of(((SY, 600), 1)))
     put(record, lease, context_of(((SX, 4), 7)))
+
+
+def test_a_server_that_may_have_been_rolled_back_sends_an_unknown_epoch_to_another_node() -> None:
+    lease = EpochLease(SX, 5, 9, has_met_all_members=lambda: False)
+    record, _ = put(None, lease, context_of(((SX, 4), 7)))
+    for current in (None, record):
+        with pytest.raises(NoQuorum, match="try another node"):
+            put(current, lease, context_of(((SX, 6), 1)))
 
 
 @pytest.mark.parametrize("context", [b"x", VECTOR_OF_ONE, VECTOR_OF_ONE + bytes(20), b"\x01\x00\x00\x00\x00"])

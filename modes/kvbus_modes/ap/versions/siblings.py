@@ -26,10 +26,10 @@ a period in which a server holds its data without interruption (see :class:`Epoc
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from struct import Struct
 
-from kvbus.errors import BadRequest, KvbusError, TooManySiblings
+from kvbus.errors import BadRequest, KvbusError, NoQuorum, TooManySiblings
 from kvbus_modes.ap.versions.context import (
     ACTOR_BYTES,
     EMPTY,
@@ -91,12 +91,25 @@ class EpochLease:
 
     A write may *continue* an epoch, which means taking the epoch's next counter, only during the lease that issued the
     epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
+    Until ``has_met_all_members`` returns True, a start that a rollback has erased may have issued higher epochs.
     """
 
-    __slots__ = ("first_epoch", "floor", "last_epoch", "next_epoch", "purge_marker", "saved_floor", "server")
+    __slots__ = (
+        "first_epoch",
+        "floor",
+        "has_met_all_members",
+        "last_epoch",
+        "next_epoch",
+        "purge_marker",
+        "saved_floor",
+        "server",
+    )
 
-    def __init__(self, server: int, next_epoch: int, last_epoch: int) -> None:
+    def __init__(
+        self, server: int, next_epoch: int, last_epoch: int, has_met_all_members: Callable[[], bool] = lambda: True
+    ) -> None:
         self.server = server
+        self.has_met_all_members = has_met_all_members
         self.first_epoch = self.next_epoch = next_epoch
         self.last_epoch = last_epoch
         # Epochs from floor up to next_epoch (exclusive) were issued in this lease.
@@ -203,6 +216,7 @@ def coordinate(
 
     Raises:
         BadRequest: The context is malformed or forged, or a delete has an expiry.
+        NoQuorum: The context may stem from a start of this server that a rollback has erased.
         TooManySiblings: The put would add a sibling, and the siblings would exceed ``cap`` or the size of a reply.
         EpochsExhausted: The lease needs a new block of epochs.
     """
@@ -373,6 +387,12 @@ def _request_context(context: bytes, lease: EpochLease) -> Context:
         raise BadRequest(f"malformed context ({cause}); send ctx exactly as an earlier reply returned it") from cause
     for (server, epoch), _ in seen.latest():
         if server == lease.server and epoch >= lease.next_epoch:
+            if not lease.has_met_all_members():
+                raise NoQuorum(
+                    "the context names a write that this node does not remember, and the other members have not "
+                    "ruled out a rollback of its disk; try another node",
+                    details={"required": 1, "alive": 0},
+                )
             raise BadRequest(
                 f"the context names epoch {epoch} of server {server}, which was never issued here; read the key again"
             )
