@@ -71,6 +71,7 @@ class PeerLink:
         "hedge_after",
         "is_up",
         "marks",
+        "median_seconds",
         "new_samples",
         "outstanding",
         "requested_at",
@@ -93,7 +94,7 @@ class PeerLink:
         # When the peer becomes silent unless it acknowledges a write first. It is inf if no write was sent since the
         # last acknowledgement.
         self.stalled_at = inf
-        self.hedge_after = hedge_first_seconds
+        self.hedge_after = self.median_seconds = hedge_first_seconds
         self.samples: deque[float] = deque(maxlen=_SAMPLES)
         self.new_samples = 0
 
@@ -140,7 +141,7 @@ class Links:
         self._hedge_first = hedge_first
         self._links = [PeerLink(hedge_first) for _ in range(count)]
         # A local read waits only for this node's own disk.
-        self._links[me].hedge_after = hedge_floor
+        self._links[me].hedge_after = self._links[me].median_seconds = hedge_floor
         self._waiting_bytes = waiting_bytes
         # A smaller backlog gets no mark, so it counts as unacknowledged until it has grown.
         self._negligible_bytes = waiting_bytes >> 10
@@ -400,6 +401,7 @@ class Links:
         if link.new_samples >= _REFRESH_SAMPLES:
             link.new_samples, ordered = 0, sorted(link.samples)
             link.hedge_after = max(self._hedge_floor, ordered[len(ordered) * 99 // 100])
+            link.median_seconds = ordered[len(ordered) // 2]
 
     def hedge_after(self, peer: NodeIndex) -> float:
         """Return how many seconds to wait for ``peer`` before the read is also sent to another replica.
@@ -407,6 +409,10 @@ class Links:
         For this node itself, the result is ``hedge_floor``.
         """
         return self._links[peer].hedge_after
+
+    def median_seconds(self, peer: NodeIndex) -> float:
+        """Return how long a read from ``peer`` usually takes. Unlike :meth:`hedge_after`, it ignores a brief outage."""
+        return self._links[peer].median_seconds
 
     def mark(self, impairment: Impairment, peers: NodeMask) -> None:
         """Record that exactly ``peers`` have ``impairment``."""

@@ -309,7 +309,7 @@ class ReadCoordinator:
         seconds = self._links.hedge_after(slowest)
         if seconds > _PROMPT_SECONDS and batch.unqueried:
             # A replica that is always slow would otherwise never be bypassed.
-            seconds = min(seconds, _PROMPT_SECONDS + 2 * self._links.hedge_after(batch.unqueried[-1]))
+            seconds = min(seconds, _PROMPT_SECONDS + 2 * self._links.median_seconds(batch.unqueried[-1]))
         batch.hedge_at = round_up_to(now + seconds, TIMER_RESOLUTION_SECONDS)
         if batch.unqueried:
             self._deadline_timer.wake_by(batch.hedge_at)

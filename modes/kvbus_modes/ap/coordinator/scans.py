@@ -272,7 +272,7 @@ class ScanCoordinator:
         node = batch.unqueried.pop()
         batch.awaited |= 1 << node
         if batch.unqueried:
-            batch.hedge_at = now + _HEDGE_SECONDS + self._links.hedge_after(batch.unqueried[-1])
+            batch.hedge_at = now + _HEDGE_SECONDS + self._links.median_seconds(batch.unqueried[-1])
         request = batch.request
         limit = min((request.limit - len(batch.items) + 1) * batch.stride, ANSWER_WORK)
         if node != self._me:
