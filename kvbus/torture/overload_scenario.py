@@ -127,7 +127,8 @@ class OverloadScenario:
         for _ in range(_RECOVERY_SECONDS // 2):
             self._offer(normal_rate, 2.0)
             garbage_later.append(self._count_garbage())
-        after = self._offer(normal_rate, _MEASURED_SECONDS)
+        # In a shorter period, the batches of one brief queue would be enough to set the 90th percentile.
+        after = self._offer(normal_rate, 3 * _MEASURED_SECONDS)
         self._load_verdicts = (
             overload.goodput(self._heavy.samples, spike, capacity),
             overload.fairness(self._light.samples, spike),
