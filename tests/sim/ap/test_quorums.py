@@ -286,6 +286,22 @@ def test_hedge_delay_follows_the_latency_of_each_replica() -> None:
     assert links.hedge_after(NodeIndex(2)) < 0.01
 
 
+@pytest.mark.parametrize(("slow", "healthy"), [(1, 2), (2, 1)])
+def test_get_bypasses_a_slow_replica_although_the_next_one_had_an_outlier(slow: int, healthy: int) -> None:
+    world, delay_seconds = Bench(3), 0.4
+    world.ask(0, "put", key=b"k", value=b"v", w=3)
+    for delayed in [(slow, healthy)] + [(slow,)] * 39:
+        world.network.slow = {(0, node): delay_seconds for node in delayed}
+        world.ask(0, "get", key=b"k", r=3)
+    assert min(world.nodes[0].links.hedge_after(NodeIndex(node)) for node in (slow, healthy)) >= delay_seconds
+
+    for _ in range(4):
+        before = world.time.now
+        assert world.ask(0, "get", key=b"k", r=2)["values"] == [b"v"]
+        assert world.time.now - before < delay_seconds / 2
+        world.time.run(delay_seconds)
+
+
 def test_a_late_ack_and_a_late_answer_change_nothing() -> None:
     world = Bench(3)
     world.network.slow = {(2, 0): 1.0}
