@@ -91,7 +91,7 @@ class EpochLease:
 
     A write may *continue* an epoch, which means taking the epoch's next counter, only during the lease that issued the
     epoch. ``next_epoch`` … ``last_epoch`` is a block of unused epochs that the node has durably reserved.
-    Until ``has_met_all_members`` returns True, a start that a rollback has erased may have issued higher epochs.
+    Until ``has_met_all_members`` returns True, the node cannot rule out higher epochs from before a disk rollback.
     """
 
     __slots__ = (
@@ -216,7 +216,7 @@ def coordinate(
 
     Raises:
         BadRequest: The context is malformed or forged, or a delete has an expiry.
-        NoQuorum: The context may stem from a start of this server that a rollback has erased.
+        NoQuorum: This server may have issued the context before a disk rollback.
         TooManySiblings: The put would add a sibling, and the siblings would exceed ``cap`` or the size of a reply.
         EpochsExhausted: The lease needs a new block of epochs.
     """
