@@ -224,6 +224,7 @@ class Backup:
         names = list(keyspaces)
         mode = keyspaces[names[0]]["mode"]
         failure = hint = ""
+        corruption: Corrupt | None = None
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
@@ -251,8 +252,11 @@ class Backup:
                 return
             error: ClientError = next(filter(None, errors))
             if isinstance(error, Corrupt):
-                raise error
+                # A corrupt leader transfers its groups, so the next attempt may read intact replicas.
+                corruption = error
             failure, hint = error.message, ""
+        if corruption is not None:
+            raise corruption
         raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
 
     def _wait_for_leaders(self, mode: str, survey: Survey) -> Procedure[Survey]:

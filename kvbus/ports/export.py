@@ -92,6 +92,15 @@ class Exporter(Protocol):
 
 
 @runtime_checkable
+class CorruptionHandler(Protocol):
+    """An exporter that offers each partition on only one node, and can pass that role to another replica."""
+
+    def handle_corruption(self, partitions: Sequence[int], now: float, out: Effects) -> None:
+        """Let other replicas offer the partitions of a pin in which an export has encountered corruption."""
+        ...
+
+
+@runtime_checkable
 class Salvager(Exporter, Protocol):
     """An exporter that can also export partitions without a quorum, for ``kvbus backup --cl one``."""
 

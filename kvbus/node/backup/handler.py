@@ -20,7 +20,7 @@ from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
 from kvbus.node.backup.pins import PageReader, Pin
-from kvbus.ports.export import Exporter, PinRequest, Prepared, Salvager
+from kvbus.ports.export import CorruptionHandler, Exporter, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext
 from kvbus.store.disk_reserve import reserve_of
 
@@ -212,6 +212,7 @@ class BackupHandler:
             try:
                 pin.reader = PageReader(pin.snapshot, pin.unapplied, keyspace, partition, after)
             except CorruptionError as error:
+                self._record_corruption(pin, now, out)
                 raise Corrupt(str(error)) from error
         pin.used_at, pin.exporting = now, call
 
@@ -223,13 +224,20 @@ class BackupHandler:
             if reader.read_slice(pin.exporter, tick.wall_ms, records):
                 self._next_slice_at = tick.now + _SLICE_SECONDS
         except (Corrupt, CorruptionError) as error:
-            self._context.metrics.damaged_reads_total += 1
+            self._record_corruption(pin, tick.now, out)
             pin.reader = pin.exporting = None
             out.fail(call, Corrupt(str(error)))
             return
         if reader.is_page_complete:
             pin.exporting = None
             _reply(call, reader.take_page(), out)
+
+    def _record_corruption(self, pin: Pin, now: float, out: Effects) -> None:
+        assert pin.prepared is not None
+        self._context.metrics.damaged_reads_total += 1
+        # A salvage, whose partitions are stale, chooses another node itself and must not change the replicas.
+        if isinstance(pin.exporter, CorruptionHandler) and not pin.prepared.stale:
+            pin.exporter.handle_corruption(pin.prepared.partitions, now, out)
 
     def _release(self, pin_id: bytes, out: Effects) -> None:
         pin = self.pins.pop(pin_id, None)

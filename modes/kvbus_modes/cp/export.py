@@ -102,6 +102,18 @@ class CpExporter:
             if values:
                 page.add(key[ENGINE_HEAD_BYTES:], values[0], expiry_of(record), keyspace.rev_base + revision)
 
+    def handle_corruption(self, partitions: Sequence[int], now: float, out: Effects) -> None:
+        """Check the groups of a pin, and transfer their leadership before the backup's next attempt.
+
+        An export stops at the first corrupt block, so any of the groups may have further ones.
+        """
+        replicas = self._replicas
+        for group_id in dict.fromkeys(self._topology.raft_group_of[partition] for partition in partitions):
+            if group_id in replicas.groups:
+                replicas.corrupt_replicas.suspect(group_id)
+                replicas.leader_transfer.transfer_away(group_id, now, replicas.output)
+        replicas.send_output(now, out)
+
     def remains(self) -> dict[int, tuple[int, int, int]]:
         """Rank this node's replicas as a Raft election would: by the term and the index of their last entries."""
         ranks = {

@@ -239,6 +239,36 @@ def test_other_ap_owners_replace_a_corrupt_one():
     assert back_up(world)[1]["default"] == [(key, value_of(key, 2000), 0) for key in KEYS]
 
 
+def with_corrupt_leaders(names):
+    world = flushed(3, random_bytes=2000, mode="cp")
+    for name in names:
+        for share in (0.1, 0.3, 0.5, 0.7):
+            damage(world, name, share)
+    # The leaderships return to the restarted nodes.
+    world.timeline.run(60)
+    return world
+
+
+@pytest.mark.parametrize("each_group", [False, True])
+@pytest.mark.parametrize("name", ["n1", "n3"])
+def test_backup_bypasses_a_corrupt_raft_leader_and_starts_its_repair(name, each_group):
+    world = with_corrupt_leaders([name])
+    metrics, rows = world.processes[name].metrics, [(key, value_of(key, 2000), 0) for key in KEYS]
+    entries, found = back_up(world, each_group=each_group)
+    assert (entries["default"].is_degraded, found["default"], metrics.damaged_reads_total) == (False, rows, 1)
+
+    world.timeline.run(120)
+    assert ask(world, name, "admin.backup")["exportable"]["cp"]
+    assert (back_up(world)[1]["default"], metrics.damaged_reads_total, pins(world)) == (rows, 1, 0)
+
+
+def test_backup_names_the_corrupt_block_if_no_cp_replica_is_intact():
+    world = with_corrupt_leaders(["n1", "n2", "n3"])
+    with pytest.raises(Corrupt, match=r"cannot export partition \d of default: .*table-\S+ at byte \d+"):
+        back_up(world)
+    assert pins(world) == 0
+
+
 def test_member_without_the_features_blocks_pins_and_rev_base(monkeypatch):
     run_old_version(monkeypatch, "n3")
     world = cluster()
