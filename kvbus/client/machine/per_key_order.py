@@ -19,6 +19,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import transaction_keys
 from kvbus.client.machine.batching import DEADLINE_SHARE, FRAME_BYTES, Frame
+from kvbus.client.machine.timeouts import is_past_halfway
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.transaction import TXN
@@ -136,6 +137,21 @@ class KeyOrders:
                     order.withdraw(key, operation)
                     overdue[operation] = None
         return list(overdue)
+
+    def shed_behind(self, operation: Operation, now: float) -> list[Operation]:
+        """Remove and return the next operations on the keys of ``operation`` that have used half of their deadline.
+
+        The transactions among them must be passed to :meth:`ended`, as those of :meth:`overdue` must.
+        """
+        if operation.key is None:
+            return []
+        order, shed = self._orders[operation.params.keyspace], list[Operation]()
+        for key in transaction_keys(operation.params) if operation.kind == TXN else (operation.key,):
+            while (following := order.next(key)) is not None and is_past_halfway(following, now):
+                for awaited in self._awaited.get(following, (key,)):
+                    order.withdraw(awaited, following)
+                shed.append(following)
+        return shed
 
     def waiting(self) -> int:
         """Return the number of queued operations."""

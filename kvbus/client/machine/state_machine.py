@@ -47,6 +47,7 @@ from kvbus.client.machine.routing import ANY_NODE, RoutingTable, former_members
 from kvbus.client.machine.throttle import AdaptiveThrottle
 from kvbus.client.machine.timeouts import (
     closed_in_flight,
+    is_past_halfway,
     no_answer,
     queue_timeout,
     timeout,
@@ -480,6 +481,8 @@ class ClientMachine:
                 ):
                     retries.append(operation)
                     continue
+                if isinstance(outcome, RequestTimeout):
+                    self._shed_queue(operation, request.sent_at, now)
             operation.settle(outcome)
         if retries:
             self._resend(retries, now)
@@ -536,6 +539,7 @@ class ClientMachine:
                 self._health.suspect(request.address, now + AVOID_SECONDS, has_timed_out=True)
             for operation in request.frame.operations:
                 operation.settle(timeout(operation, request.address))
+                self._shed_queue(operation, request.sent_at, now)
             self._waiting += self._key_orders.ended(request.frame.operations)
         if self._in_flight and self._has_choice:
             self._leave_silent_nodes(now)
@@ -545,7 +549,17 @@ class ClientMachine:
         if self._waiting:
             self._handshakes.check_due(now)
             self._expire_waiting(now)
-        queued = self._key_orders.overdue(now)
+        self._fail_queued(self._key_orders.overdue(now))
+
+    def _shed_queue(self, timed_out: Operation, sent_at: float, now: float) -> None:
+        """Shorten the queue of a key if an operation has timed out after it spent most of its deadline waiting.
+
+        The following operations would otherwise all be sent too late as well, and have unknown outcomes.
+        """
+        if is_past_halfway(timed_out, sent_at):
+            self._fail_queued(self._key_orders.shed_behind(timed_out, now))
+
+    def _fail_queued(self, queued: Sequence[Operation]) -> None:
         for operation in queued:
             operation.settle(queue_timeout() if self.links.any_up else unreachable(self.links))
         self._unblock_each([operation for operation in queued if operation.kind == TXN])
@@ -561,9 +575,7 @@ class ClientMachine:
             sent_at = (each.sent_at for each in self._in_flight.values() if not _is_pinned(each.frame.operations[0]))
             due += now - next(sent_at, now)
         overdue = dict.fromkeys(
-            each
-            for each in self._waiting
-            if each.deadline <= due and each.deadline - each.params.deadline_ms / 2000 <= halfway_due
+            each for each in self._waiting if each.deadline <= due and is_past_halfway(each, halfway_due)
         )
         if overdue:
             self._waiting = [operation for operation in self._waiting if operation not in overdue]

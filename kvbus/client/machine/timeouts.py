@@ -12,6 +12,11 @@ from kvbus.errors import RequestTimeout, Unauthorized
 _RETRY_AFTER_MS = 100
 
 
+def is_past_halfway(operation: Operation, now: float) -> bool:
+    """Return whether an operation has used half of its deadline. Until then, no queue of the client refuses it."""
+    return operation.deadline - operation.params.deadline_ms / 2000 <= now
+
+
 def timeout(operation: Operation, address: str) -> Outcome:
     """Return the error for an operation that was sent to ``address`` and timed out."""
     if operation.kind in WRITES:

@@ -10,10 +10,12 @@ from kvbus import ClientError
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.core.keyspace import Keyspace
+from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.overload import DEADLINE_MS
 from kvbus.torture.workloads.sessions import Measurements, SessionClient
+from tests.sim.worlds import settled_world
 
 
 def slow_world(mode, seed=1):
@@ -65,3 +67,45 @@ def test_refusals_of_a_throttled_pool_end_after_a_spike(workers):
     world.timeline.run(2 * deadline_seconds)
     assert "failed" in {each.outcome for each in during.samples}
     assert {each.outcome for each in pool.measurements.samples} == {"ok"}
+
+
+ROUND_TRIP_SECONDS = 0.1
+
+
+def distant_replicas(mode):
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode=mode, placement="one")})
+    world.rule([(a, b) for a in world.names for b in world.names if a != b], BadLine(delay=ROUND_TRIP_SECONDS / 2))
+    shell = world.open_shell(routing="topology")
+    world.timeline.run(5)
+    return world, shell
+
+
+def submit_hot_write(shell, number, kind="put"):
+    """Submit a write that cannot share a request with its neighbours."""
+    if kind == "put":
+        return submit(shell, "put", b"hot", 5000 + number % 2)
+    puts = ((b"%d" % number, b"v"), (b"hot", b"v"), (b"total", b"v"))
+    operation = Operation("txn", RequestParams("default", 5000, (("put", puts),)), puts[0][0], None)
+    shell.submit(operation)
+    return operation
+
+
+@pytest.mark.parametrize(("mode", "kind"), [("ap", "put"), ("cp", "put"), ("cp", "txn")])
+def test_overloaded_key_keeps_its_goodput_and_refuses_the_excess(mode, kind):
+    (world, shell), writes = distant_replicas(mode), []
+    for number in range(1200):
+        writes.append(submit_hot_write(shell, number, kind))
+        world.timeline.run(ROUND_TRIP_SECONDS / 2)
+    world.timeline.run(6)
+    # The key can complete half of these writes.
+    later = outcomes(writes[400:])
+    assert later["ok"] > 0.4 * later.total(), later
+    assert later["ok"] + later["overloaded"] > 0.97 * later.total(), later
+    assert not shell.machine.busy
+
+
+def test_queue_of_a_key_may_use_nearly_all_of_its_deadline():
+    world, shell = distant_replicas("ap")
+    writes = [submit_hot_write(shell, number) for number in range(44)]
+    world.timeline.run(6)
+    assert outcomes(writes) == {"ok": 44}
