@@ -49,7 +49,7 @@ class Handshakes:
 
     Attributes:
         cluster: The cluster name of the first node that the client used, or None until it has used one.
-        is_due: Whether a hello or an ``await_stop`` is waiting to be sent.
+        is_due: Whether a hello, or a request that follows its reply, is waiting to be sent.
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
         reports_leaders: The addresses of the verified nodes that accept the request field ``with_leader``.
         accepts_fragments: The addresses of the verified nodes that accept fragments.

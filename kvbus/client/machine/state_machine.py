@@ -38,7 +38,7 @@ from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
-from kvbus.client.machine.locality import Locality
+from kvbus.client.machine.locality import PING_BODY, PING_ID, Locality
 from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, MissedWrites, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
@@ -313,6 +313,9 @@ class ClientMachine:
             sends.append(Send(unverified, _UNTRACKED, hello))
             if is_retry:
                 self.links.nodes[unverified].is_unresponsive = True
+        for address in filter(self.links.is_up, self._locality.due_pings()):
+            self._locality.record_ping(address, now)
+            sends.append(Send(address, _UNTRACKED, PING_BODY))
         return sends
 
     def _send_direct_get(self, get: Operation, table: RoutingTable, sends: list[Send], now: float) -> bool:
@@ -440,6 +443,9 @@ class ClientMachine:
                     self.links.avoid(address, inf, Reason.STOPPING)
             elif request_id == AWAIT_LINKS_ID and self.links.is_up(address):
                 self._on_link_report(address, reply, now)
+            elif request_id == PING_ID:
+                self._locality.record_reply(address, now)
+                self._apply_locality()
             elif request_id == PROBE_ID:
                 self._health.confirming = [each for each in self._health.confirming if each != address]
             elif not self._direct_gets.on_reply(address, reply, now):
@@ -752,8 +758,16 @@ class ClientMachine:
             if reply.get(AWAIT_LINKS) is True and self._has_choice:
                 self._health.subscribe(address, LinkReport(), now)
             self._locality.record_round_trip(address, now - sent_at)
+            self._apply_locality()
+            self._health.update()
+
+    def _apply_locality(self) -> None:
+        """Prefer the nodes that now count as local, and schedule the pings for those that seem remote."""
+        if self._locality.due_pings():
+            self._handshakes.is_due = True
+        if self.links.local != self._locality.local:
             self.links.local = self._locality.local
-            if self._coordinators is not None and self._coordinators.local != self.links.local:
+            if self._coordinators is not None:
                 self._choose_coordinators(self._coordinators.table)
             self._health.update()
 
@@ -799,7 +813,7 @@ class ClientMachine:
             self._flush_threshold = self._frame_keys * len(table.groups)
             self._refuse(self._handshakes.apply_topology(table))
             self._locality.set_data_centres(table.dcs)
-            self.links.local = self._locality.local
+            self._apply_locality()
             self._choose_coordinators(table)
             self._leader_hints.apply_topology(table)
             self._direct_gets.apply_topology()
