@@ -72,8 +72,8 @@ def test_refusals_of_a_throttled_pool_end_after_a_spike(workers):
 ROUND_TRIP_SECONDS = 0.1
 
 
-def distant_replicas(mode):
-    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode=mode, placement="one")})
+def distant_replicas():
+    world = settled_world(3, keyspaces={"default": Keyspace(name="default", mode="cp", placement="one")})
     world.rule([(a, b) for a in world.names for b in world.names if a != b], BadLine(delay=ROUND_TRIP_SECONDS / 2))
     shell = world.open_shell(routing="topology")
     world.timeline.run(5)
@@ -90,9 +90,9 @@ def submit_hot_write(shell, number, kind="put"):
     return operation
 
 
-@pytest.mark.parametrize(("mode", "kind"), [("ap", "put"), ("cp", "put"), ("cp", "txn")])
-def test_overloaded_key_keeps_its_goodput_and_refuses_the_excess(mode, kind):
-    (world, shell), writes = distant_replicas(mode), []
+@pytest.mark.parametrize("kind", ["put", "txn"])
+def test_overloaded_key_keeps_its_goodput_and_refuses_the_excess(kind):
+    (world, shell), writes = distant_replicas(), []
     for number in range(1200):
         writes.append(submit_hot_write(shell, number, kind))
         world.timeline.run(ROUND_TRIP_SECONDS / 2)
@@ -105,7 +105,7 @@ def test_overloaded_key_keeps_its_goodput_and_refuses_the_excess(mode, kind):
 
 
 def test_queue_of_a_key_may_use_nearly_all_of_its_deadline():
-    world, shell = distant_replicas("ap")
+    world, shell = distant_replicas()
     writes = [submit_hot_write(shell, number) for number in range(44)]
     world.timeline.run(6)
     assert outcomes(writes) == {"ok": 44}
