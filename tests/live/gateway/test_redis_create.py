@@ -9,7 +9,10 @@ import pytest
 
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.processes import GATEWAY_MIB, NODE_MIB, peak_mib
-from tests.live.redis_gateway import PATIENT, redis_gateway
+from tests.live.redis_gateway import redis_gateway
+
+LONGEST_DEADLINE = ("--redis-deadline-ms", "60000")
+"""These tests check memory and not speed, and one of them deletes 500 MB with a single command."""
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +26,7 @@ def nodes(tmp_path_factory):
 
 def creating_gateway(nodes, keyspace):
     key = str(nodes.folder / "keys/admin.key")
-    return redis_gateway(nodes.addresses, "--db", f"0={keyspace}", "--create", *PATIENT, key=key)
+    return redis_gateway(nodes.addresses, "--db", f"0={keyspace}", "--create", *LONGEST_DEADLINE, key=key)
 
 
 def test_two_gateways_that_start_at_once_share_the_new_keyspace(nodes):
