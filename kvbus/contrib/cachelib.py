@@ -187,8 +187,7 @@ class KvbusCache(BaseCache):
         ttl_ms = self._ttl_ms(None)
         while True:
             with suppress(Missing):
-                self._values.modify(key, update)
-                return number
+                return number if self._values.modify(key, update) else delta
             with suppress(Present):
                 if ttl_ms != 0:
                     self._values.modify(key, create, ttl_ms)

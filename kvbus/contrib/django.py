@@ -149,7 +149,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
             version: The key version. None selects the cache's default version.
 
         Returns:
-            The new number.
+            The new number, or ``delta`` during an outage that is ignored.
 
         Raises:
             ValueError: The key is not cached.
@@ -163,8 +163,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
             number = _load(stored) + delta
             return _dump(number)
 
-        self._values.modify(self._key(key, version), add)
-        return number
+        return number if self._values.modify(self._key(key, version), add) else delta
 
     def delete(self, key: str, version: int | None = None) -> bool:
         """Delete a value.

@@ -335,9 +335,8 @@ class ValuesOrMisses:
     def add(self, key: str, value: bytes, ttl_ms: int | None, **options: bool) -> bool:
         return self._call(lambda: self._values.add(key, value, ttl_ms, **options), False)
 
-    def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> None:
-        if not self._call(lambda: self._values.modify(key, change, ttl_ms), False):
-            change(None)
+    def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> bool:
+        return self._call(lambda: self._values.modify(key, change, ttl_ms), False)
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
         return self._call(lambda: self._values.touch(key, ttl_ms), False)

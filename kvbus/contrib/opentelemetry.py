@@ -37,8 +37,11 @@ _BATCHES = ("get_many", "put_many", "delete_many", "pipeline")
 _RETRY_CONFLICTS = ("modify", "transact")
 _CONDITIONAL = ("cas", "txn")
 """A conflict is an ordinary result of these calls, so it does not give their span the status ``ERROR``."""
-_SUPPRESSION_KEYS = (vars(context)["_SUPPRESS_INSTRUMENTATION_KEY"], "suppress_instrumentation")
-"""The context's entries that ``opentelemetry.instrumentation.utils.suppress_instrumentation`` sets."""
+_SUPPRESSION_KEYS = ("suppress_instrumentation", vars(context).get("_SUPPRESS_INSTRUMENTATION_KEY", ""))
+"""The context's entries that ``opentelemetry.instrumentation.utils.suppress_instrumentation`` sets.
+
+OpenTelemetry keeps the second name private, so a later version may lack it.
+"""
 _UNTRACED = ("close", "lock", "pipeline", "scan", "watch")
 """These methods send no request themselves, or return an endless stream."""
 _SUBMITTERS = (

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 from time import monotonic, sleep
-from typing import TypeVar
+from typing import Protocol, TypeVar, runtime_checkable
 
 from kvbus.client import Client, Unreachable
 from kvbus.errors import ClientError, Internal, NoQuorum, Overloaded, ReadOnly, RequestTimeout, ShuttingDown, StaleEpoch
@@ -16,6 +16,7 @@ OUTAGES = (Unreachable, RequestTimeout, NoQuorum, Overloaded, ReadOnly, Shutting
 """The errors that may end without any change to the request."""
 FAILOVER_SECONDS = 60.0
 _PAUSE_SECONDS = 0.1
+_PROBE_KEY = "cache probe"
 
 Result = TypeVar("Result")
 
@@ -40,6 +41,13 @@ def through_failover(call: Callable[[], Result]) -> Result:
         sleep(_PAUSE_SECONDS)
 
 
+@runtime_checkable
+class SimulatedProber(Protocol):
+    """A simulated client. It probes in virtual time, because a thread would outlive the test and ignore its seed."""
+
+    def start_probe(self, key: str, pause_seconds: float) -> Callable[[], bool]: ...
+
+
 class CircuitBreaker:
     """Skips all calls after one has found no responding node, until a background thread gets a response again.
 
@@ -49,8 +57,7 @@ class CircuitBreaker:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        # A forked child does not have this thread, so it finds out for itself whether the cluster responds.
-        self._prober: Thread | None = None
+        self._is_open: Callable[[], bool] = lambda: False
 
     def call(self, call: Callable[[], Result], fallback: Result) -> Result:
         """Return the result of a call, or ``fallback`` during an outage.
@@ -66,19 +73,24 @@ class CircuitBreaker:
         except OUTAGES as error:
             logger.warning("the cache is unavailable, so reads miss and writes are dropped: %s", error)
             if isinstance(error, Unreachable | RequestTimeout) and not self._is_open():
-                self._prober = prober = Thread(target=self._probe, name="kvbus-cache-probe", daemon=True)
-                prober.start()
+                self._is_open = self._start_probe()
             return fallback
 
-    def _is_open(self) -> bool:
-        return self._prober is not None and self._prober.is_alive()
+    def _start_probe(self) -> Callable[[], bool]:
+        """Start probing, and return a function that reports whether the probe is still running."""
+        if isinstance(self._client, SimulatedProber):
+            return self._client.start_probe(_PROBE_KEY, _PAUSE_SECONDS)
+        # A forked child does not have this thread, so it finds out for itself whether the cluster responds.
+        prober = Thread(target=self._probe, name="kvbus-cache-probe", daemon=True)
+        prober.start()
+        return prober.is_alive
 
     def _probe(self) -> None:
         # A closed client raises RuntimeError. The next call reports that, and any error from the cluster.
         with suppress(RuntimeError, ClientError):
             while True:
                 with suppress(Unreachable, RequestTimeout):
-                    self._client.exists("cache probe")
+                    self._client.exists(_PROBE_KEY)
                     break
                 sleep(_PAUSE_SECONDS)
         logger.info("the cache responds again")

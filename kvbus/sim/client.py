@@ -10,15 +10,16 @@ from typing import NoReturn, Protocol
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
+from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, RequestTimeout
 from kvbus.sim.network import Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
-_STUCK_FLUSH_SECONDS = 0.001
+_STUCK_FLUSH_SECONDS = _SKIPPED_CALL_SECONDS = 0.001
 
 
 class Port(Protocol):
@@ -219,6 +220,35 @@ class SimClient(BlockingOperations):
     def lock(self, *arguments: object, **options: object) -> NoReturn:
         """Raise :class:`kvbus.errors.ConfigError`, because a lock needs a thread to renew it."""
         raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
+
+    def start_probe(self, key: str, pause_seconds: float) -> Callable[[], bool]:
+        """Read ``key`` in the background until a node responds, as the thread of a real cache backend does.
+
+        Args:
+            key: The key to read.
+            pause_seconds: The time between two attempts.
+
+        Returns:
+            A function that reports whether the probe is still running.
+        """
+        timeline, is_running = self._shell.timeline, True
+
+        def poll(read: Operation | None) -> None:
+            nonlocal is_running
+            if not self._closed and (read is None or isinstance(read.outcome, Unreachable | RequestTimeout)):
+                self._shell.submit(read := Operation("get", self._defaults, key.encode()))
+            if is_running := read is not None and read.outcome is None:
+                timeline.at(timeline.now + pause_seconds, partial(poll, read))
+
+        def check() -> bool:
+            # A caller that retries without a pause would otherwise stop the clock.
+            if is_running:
+                self._sleep(_SKIPPED_CALL_SECONDS)
+            return is_running
+
+        with self._guard:
+            poll(None)
+        return check
 
     def _sleep(self, seconds: float) -> None:
         timeline = self._shell.timeline

@@ -44,9 +44,11 @@ class _Parser(h11.Connection):
     def next_event(self) -> Any:
         event: Any = super().next_event()
         if type(event) is h11.Data and event.chunk_end:
-            unread: bytearray = vars(self._receive_buffer)["_data"]
-            run = _TINY_CHUNKS.match(unread)
-            if run and (chunks := self._receive_buffer.maybe_extract_at_most(run.end())):
+            # The buffer is private. If a later h11 changes it, h11 parses each chunk itself.
+            buffer = getattr(self, "_receive_buffer", None)
+            unread, extract = getattr(buffer, "_data", None), getattr(buffer, "maybe_extract_at_most", None)
+            run = _TINY_CHUNKS.match(unread) if isinstance(unread, bytearray) else None
+            if run and extract and (chunks := extract(run.end())):
                 return h11.Data(b"".join([event.data, _data_of(chunks)]))
         return event
 

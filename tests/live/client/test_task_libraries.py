@@ -172,8 +172,7 @@ def test_caches_miss_quickly_during_an_outage_and_work_afterwards(nodes, caplog)
         assert (cache().get("kept", "miss"), cache().get_many(["kept"]), cache().get_or_set("b", 2)) == ("miss", {}, 2)
         assert not any([cache().set("a", 1), cache().add("a", 1), cache().touch("kept"), cache().delete("kept")])
         cache().clear()
-        with pytest.raises(ValueError, match="not found"):
-            cache().incr("kept")
+        assert cache().incr("kept") == 1
     print(f"100 calls took {(seconds := monotonic() - started_at):.2f} s with a timeout of 1 s")
     assert seconds < 2
     assert caplog.text.count("the cache is unavailable") == 1

@@ -3,8 +3,10 @@
 import asyncio
 import gc
 import inspect
+import runpy
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from importlib.util import find_spec
 
 import pytest
 from opentelemetry import context
@@ -181,3 +183,8 @@ def test_uninstrument_restores_the_methods():
     kinds = [inspect.iscoroutinefunction(each) for each in (AsyncClient.get, AsyncClient.ping, AsyncClient.transact)]
     uninstrument()
     assert (kinds, (Client.get, AsyncClient.get)) == ([False, True, True], before)
+
+
+def test_tracing_can_be_imported_without_the_private_key_of_opentelemetry(monkeypatch):
+    monkeypatch.delattr(context, "_SUPPRESS_INSTRUMENTATION_KEY")
+    assert "instrument" in runpy.run_path(find_spec("kvbus.contrib.opentelemetry").origin)

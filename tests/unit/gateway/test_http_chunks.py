@@ -42,3 +42,23 @@ def test_body_is_that_of_h11(chunks, flaw_at, flaw, split_at):
 
 def test_tiny_chunks_become_one_event():
     assert read(_Parser(h11.SERVER), [HEAD + b"1\r\na\r\n" * 1000 + b"0\r\n\r\n"]) == ([b"a" * 1000], h11.DONE)
+
+
+def test_body_is_read_if_h11_renames_its_private_buffer():
+    class RenamedBuffer:
+        def __init__(self, buffer):
+            self.buffer = buffer
+
+        def __getattr__(self, name):
+            return getattr(self.buffer, "missing" if name == "_data" else name)
+
+        def __iadd__(self, data):
+            self.buffer += data
+            return self
+
+        def __len__(self):
+            return len(self.buffer)
+
+    parser = _Parser(h11.SERVER)
+    parser._receive_buffer = RenamedBuffer(parser._receive_buffer)
+    assert read(parser, [HEAD + b"1\r\na\r\n" * 3 + b"0\r\n\r\n"]) == ([b"a"] * 3, h11.DONE)
