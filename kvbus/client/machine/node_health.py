@@ -8,12 +8,13 @@
 - A local node is *blamed* if the local nodes' reports of probation point to it. The client then avoids the node even
   if its own connection has not failed. No report names a force-removed node, so a node that knows of fewer removals
   than another is blamed too.
+- A node *misses writes* if another node has lost its link to it. It learns of that node's writes only through repair.
+  The report of a blamed node counts only if the other end confirms it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import IntEnum
 from math import inf
 
 from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
@@ -31,21 +32,8 @@ _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
 
 
-class MissedWrites(IntEnum):
-    """The writes of which a node learns only through repair, because their coordinator cannot reach it.
-
-    Attributes:
-        FORWARDED: The coordinator is isolated. Clients avoid it, but its remaining peers still forward writes to it.
-        ORDINARY: The coordinator is a working node.
-    """
-
-    NONE = 0
-    FORWARDED = 1
-    ORDINARY = 2
-
-
 class NodeHealth:
-    """Maintains the reasons ``BLAMED``, ``SUSPECTED``, ``ISOLATED`` and ``HUNG`` in the nodes' records.
+    """Maintains the reasons that this module defines in the nodes' records.
 
     Args:
         names: A function that returns the name of the verified node at each address.
@@ -53,7 +41,6 @@ class NodeHealth:
 
     Attributes:
         isolated: The isolated nodes.
-        missing_writes: The nodes that miss some writes, by name.
         due_at: :meth:`due_requests` returns nothing before this time.
         is_due: Whether a request should be sent even if the client is idle.
         confirming: The nodes whose reports may be outdated. See :meth:`confirm_report`.
@@ -62,7 +49,6 @@ class NodeHealth:
     def __init__(self, links: NodeLinks, names: Callable[[], Mapping[str, str]], *, is_direct: bool) -> None:
         self._links, self._names, self._is_direct = links, names, is_direct
         self.isolated: list[str] = []
-        self.missing_writes: dict[str, MissedWrites] = {}
         self.due_at, self.is_due = inf, False
         self.confirming: list[str] = []
         self._confirmed_by = 0.0
@@ -181,29 +167,10 @@ class NodeHealth:
         outdated = [names.get(address) for address, each in reports.items() if each.removals < removals]
         guilty = () if self._is_direct else [*culprits(complaints), *outdated]
         blamed = [address for address, name in names.items() if name in guilty]
-        self.missing_writes = self._find_missed_writes(lost, blamed)
+        cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
+        unreached = {name for source, name in cuts if source not in guilty or (name, source) in cuts}
         links.avoid_exactly(blamed, Reason.BLAMED)
+        links.avoid_exactly([address for address, name in names.items() if name in unreached], Reason.MISSES_WRITES)
         links.avoid_exactly(suspects, Reason.SUSPECTED)
         links.avoid_exactly(self.isolated, Reason.ISOLATED)
         links.avoid_exactly(hung, Reason.HUNG)
-
-    def _find_missed_writes(self, lost: Mapping[str, list[str]], blamed: list[str]) -> dict[str, MissedWrites]:
-        """Return the nodes that miss writes. ``lost`` names the members that the node at each address cannot reach."""
-        names = self._names()
-        cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
-        unreached = {names.get(address) for address in self.isolated} | {
-            name
-            for address, own in lost.items()
-            if address not in self.isolated and 2 * len(own) <= len(names)
-            for name in own
-            # A blamed node may still coordinate writes, but its report counts only if the other end confirms it.
-            if address not in blamed or (name, names[address]) in cuts
-        }
-        missed = {name: MissedWrites.ORDINARY for name in names.values() if name in unreached}
-        others = [name for name in names.values() if name not in missed]
-        for source in map(names.get, self.isolated):
-            cut_off = [name for name in others if {(source, name), (name, source)} <= cuts]
-            # No writes are forwarded to a node that has lost all its links.
-            if cut_off != others:
-                missed |= dict.fromkeys(cut_off, MissedWrites.FORWARDED)
-        return missed

@@ -25,11 +25,13 @@ class Reason(IntFlag):
 
     ``PROBATION`` follows a failure that this client has seen, and ``BLAMED`` a probation that the nodes report. Blame
     weighs more, because it singles a node out, whereas one outage can put many healthy nodes on probation.
+    ``MISSES_WRITES`` counts only for watches. It means that another node cannot reach the node.
     """
 
     NONE = 0
     PROBATION = auto()
     BLAMED = auto()
+    MISSES_WRITES = auto()
     BACKOFF = auto()
     READ_ONLY = auto()
     SUSPECTED = auto()
@@ -172,8 +174,9 @@ class NodeLinks:
             reasons = {reason: until for reason, until in self.nodes[address].avoided.items() if until > now}
             self._ranks[address] = Reason(sum(reasons))
             self.review_at = min((self.review_at, *reasons.values()))
-        best = min(self._ranks.values(), default=Reason.NONE)
-        self._best = {address: None for address, rank in self._ranks.items() if rank == best}
+        ranks = {address: rank & ~Reason.MISSES_WRITES for address, rank in self._ranks.items()}
+        best = min(ranks.values(), default=Reason.NONE)
+        self._best = {address: None for address, rank in ranks.items() if rank == best}
         if Reason.PROBATION in best:
             # An outage of the whole cluster puts every node on probation, which must not hide one that keeps failing.
             failed_at = {address: self.nodes[address].probation.failed_at for address in self._best}
@@ -181,11 +184,12 @@ class NodeLinks:
             self._best = {address: None for address, at in failed_at.items() if at < latest} or self._best
         self._usable = self._best if best < Reason.BACKOFF else {}
 
-    def rank(self, address: str | None, now: float) -> Reason:
+    def rank(self, address: str | None, now: float, *, is_for_watch: bool = False) -> Reason:
         """Return the reasons against a node that is up. A lower value is better."""
         if now >= self.review_at:
             self.review(now)
-        return self._ranks.get(address or "", Reason.NONE)
+        rank = self._ranks.get(address or "", Reason.NONE)
+        return rank if is_for_watch else rank & ~Reason.MISSES_WRITES
 
     def is_usable(self, address: str, now: float) -> bool:
         """Return whether ``address`` is up, has the best rank and is at most on probation."""

@@ -39,7 +39,7 @@ from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import PING_BODY, PING_ID, Locality
-from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, MissedWrites, NodeHealth
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
@@ -251,13 +251,10 @@ class ClientMachine:
         """Return the address of each node that has a verified connection, by the node's name."""
         return {name: address for address, name in self._handshakes.names().items() if self.links.is_up(address)}
 
-    def member_faults(self, now: float) -> dict[str, Reason]:
-        """Return the reasons to avoid each connected node, by name."""
-        return {name: self.links.rank(address, now) for name, address in self.connected_members().items()}
-
-    def members_missing_writes(self) -> Mapping[str, MissedWrites]:
-        """Return the connected nodes that some other node cannot reach, by name."""
-        return self._health.missing_writes
+    def watch_ranks(self, now: float) -> dict[str, Reason]:
+        """Return the reasons for a watch to avoid each connected node, by name."""
+        connected = self.connected_members()
+        return {name: self.links.rank(address, now, is_for_watch=True) for name, address in connected.items()}
 
     def connect_to_members(self, topology: Fields) -> None:
         """With direct routing, connect to all members so that watches can reach them.

@@ -31,13 +31,10 @@ from kvbus.client.api.watch import (
     covers,
 )
 from kvbus.client.failures import Unreachable
-from kvbus.client.machine.node_health import MissedWrites
 from kvbus.client.machine.node_selection import Reason
 from kvbus.client.machine.routing import former_members
-from kvbus.client.machine.watch_ranking import FeedFailure, nodes_to_avoid
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
-from kvbus.core.operations import NO_LEADER
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -76,7 +73,8 @@ _CONNECT_SECONDS = 0.3
 _REUSE_SECONDS = 1.0
 _HOLD_SECONDS = 1.0
 _LEAVE_SECONDS = 0.5
-"""Feeds leave a node that has missed writes for this long. A node that is only reconnecting keeps them."""
+"""Feeds leave a node that has delayed changes for this long. A node that is only reconnecting keeps them."""
+_DELAYS_CHANGES = Reason.MISSES_WRITES
 _WARN_SECONDS = 10.0
 _CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
 _PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported, WrongType)
@@ -111,12 +109,8 @@ class Transport(Protocol):
         """Return the address of each node that has a verified connection, by the node's name."""
         ...
 
-    def member_faults(self, now: float) -> Mapping[str, Reason]:
-        """Return the reasons to avoid each connected node, by name."""
-        ...
-
-    def members_missing_writes(self) -> Mapping[str, MissedWrites]:
-        """Return the connected nodes that some other node cannot reach, by name."""
+    def watch_ranks(self, now: float) -> Mapping[str, Reason]:
+        """Return the reasons for a watch to avoid each connected node, by name."""
         ...
 
     def connect_to_members(self, topology: Fields) -> None:
@@ -153,7 +147,8 @@ class _Running:
         self.partitions = 0
         # The partitions whose initial state has been read.
         self.synced_partitions: set[int] = set()
-        self.failures: dict[str, FeedFailure] = {}
+        # The time until which the watch avoids each node that has failed it.
+        self.failures: dict[str, float] = {}
         # When to assign the partitions that have no feed. It is None while every partition has one.
         self.plan_at: float | None = 0.0
         self.pause = _PAUSE_SECONDS
@@ -188,9 +183,9 @@ class Watches:
         self._requested_at = self._described_at = -inf
         self._outstanding = 0
         self._relay_after: float | None = None
-        self._missed: Mapping[str, MissedWrites] = {}
-        # When the feeds leave each node that misses writes. The time is inf once they have tried to.
-        self._leave_at: dict[str, float] = {}
+        # The nodes that would delay changes, and when the feeds next try to leave them.
+        self._delaying: dict[str, Reason] = {}
+        self._leave_at = inf
         self._holding: list[Watch] = []
         self._held_since: float | None = None
 
@@ -249,7 +244,7 @@ class Watches:
         if now >= self._checked_at + _CHECK_SECONDS:
             self._checked_at = now
             self.running = [running for running in self.running if not running.watch.is_over]
-            self._leave_nodes_missing_writes()
+            self._leave_delaying_nodes()
             for running in self.running:
                 if running.paused or running.plan_at is not None or running.stalled_since is not None:
                     self._check(running)
@@ -272,17 +267,21 @@ class Watches:
         self._in_flight += 1
         self._requests.append(request)
 
-    def _leave_nodes_missing_writes(self) -> None:
-        """Move the feeds away from the nodes that would learn of some changes only through repair."""
-        if (missed := self._transport.members_missing_writes()) != self._missed:
-            self._missed, self._leave_at = missed, dict.fromkeys(missed, self._now + _LEAVE_SECONDS)
-        for name in [name for name, leave_at in self._leave_at.items() if leave_at <= self._now]:
-            self._leave_at[name] = inf
-            for running in self.running:
-                # The feeds have not failed, so there is no backoff, and they return if all other nodes are worse.
-                staying = [feed for feed in running.feeds if feed.source.member.name != name]
-                if len(staying) < len(running.feeds):
-                    running.feeds, running.plan_at = staying, self._now
+    def _leave_delaying_nodes(self) -> None:
+        """Move the feeds away from the nodes that would delay changes, unless no node is better."""
+        ranks = self._transport.watch_ranks(self._now)
+        delaying = {name: reasons for name, rank in ranks.items() if (reasons := rank & _DELAYS_CHANGES)}
+        if delaying != self._delaying:
+            self._delaying, self._leave_at = delaying, self._now + _LEAVE_SECONDS
+        if self._now < self._leave_at:
+            return
+        self._leave_at = inf
+        left = {name for name in delaying if min(ranks.values()) & _DELAYS_CHANGES < delaying[name]}
+        for running in self.running:
+            # The feeds have not failed, so there is no backoff, and they return if all other replicas are worse.
+            staying = [feed for feed in running.feeds if feed.source.member.name not in left]
+            if len(staying) < len(running.feeds):
+                running.feeds, running.plan_at = staying, self._now
 
     def _check(self, running: _Running) -> None:
         """Resume paused feeds, replace failed ones, and report a watch that makes no progress."""
@@ -354,8 +353,8 @@ class Watches:
             return
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
         missing = [partition for partition in range(running.partitions) if partition not in followed]
-        failures = {name: failure for name, failure in running.failures.items() if failure.until > now}
-        avoided = nodes_to_avoid(self._transport.member_faults(now), self._missed, failures)
+        failures = {name: until for name, until in running.failures.items() if until > now}
+        avoided = _nodes_to_avoid(self._transport.watch_ranks(now), failures)
         gone = former_members(topology)
         relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
         keyspace = watch.params.keyspace
@@ -366,10 +365,9 @@ class Watches:
         running.plan_at = None
         for source in sources:
             name = source.member.name
-            if name in self._leave_at:
+            if name in self._delaying:
                 # Try again when a better node is no longer avoided.
-                better = [each for each in failures if self._missed.get(each, MissedWrites.NONE) < self._missed[name]]
-                self._leave_at[name] = min([self._leave_at[name], *(failures[each].until for each in better)])
+                self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != name)])
             address = connected.get(name) or connected[relays[0]]
             feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
             delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)
@@ -491,8 +489,19 @@ class Watches:
         running.pause = min(2 * running.pause, longest) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
-        if (cause := error.details.get("cause")) != SWITCHED:
-            running.failures[name] = FeedFailure(now + running.pause + _AVOID_SECONDS, cause == NO_LEADER)
+        if error.details.get("cause") != SWITCHED:
+            running.failures[name] = now + running.pause + _AVOID_SECONDS
+
+
+def _nodes_to_avoid(ranks: Mapping[str, Reason], failures: Mapping[str, float]) -> list[str]:
+    """Return the nodes that rank below another node or have failed the watch, with the worst last.
+
+    A failure counts as a backoff. Its time makes a watch alternate between nodes that keep failing.
+    """
+    best = min(ranks.values(), default=Reason.NONE)
+    order = {name: (rank, 0.0) for name, rank in ranks.items() if rank > best}
+    order |= {name: (ranks.get(name, Reason.NONE) | Reason.BACKOFF, until) for name, until in failures.items()}
+    return sorted(order, key=order.__getitem__)
 
 
 def _ends_watch(running: _Running, error: ClientError) -> bool:

@@ -8,7 +8,7 @@ from kvbus.client.api import requests
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine import watches
-from kvbus.client.machine.node_health import MissedWrites
+from kvbus.client.machine.node_selection import Reason
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
@@ -142,7 +142,7 @@ def test_watch_does_not_back_off_when_it_leaves_a_node_that_misses_writes(monkey
     (running,) = shell.machine.watches.running
     # Earlier feeds have failed repeatedly.
     running.pause = 2.0
-    monkeypatch.setattr(shell.machine, "members_missing_writes", lambda: {"n1": MissedWrites.ORDINARY})
+    monkeypatch.setattr(shell.machine, "watch_ranks", lambda now: {"n1": Reason.MISSES_WRITES, "n2": Reason.NONE})
     for number in range(8):
         client.put(b"k%d" % number, b"v")
         cluster.sleep(0.25)

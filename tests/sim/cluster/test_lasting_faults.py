@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.client.machine.watch_ranking import nodes_to_avoid
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Impairment
@@ -48,7 +47,8 @@ def errors_through(world, names, op, keys=KEYS, **fields):
 
 
 def avoided_nodes(world, shell):
-    return nodes_to_avoid(shell.machine.member_faults(world.timeline.now), shell.machine.members_missing_writes(), {})
+    ranks = shell.machine.watch_ranks(world.timeline.now)
+    return [name for name, rank in ranks.items() if rank > min(ranks.values())]
 
 
 def lost_links(world):

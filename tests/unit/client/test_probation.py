@@ -44,7 +44,7 @@ def test_node_that_has_failed_last_is_avoided_if_all_nodes_are_on_probation():
     assert {links.choose([A, B, C], index, 6.0) for index in range(3)} == {A, C}
 
 
-@pytest.mark.parametrize("reason", list(Reason))
+@pytest.mark.parametrize("reason", list(~Reason.MISSES_WRITES))
 def test_each_reason_makes_a_node_the_last_resort(reason):
     links = NodeLinks([A, B, C])
     links.set(A, LinkState.UP)

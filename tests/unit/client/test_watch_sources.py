@@ -6,9 +6,8 @@ import pytest
 
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch, choose_sources
-from kvbus.client.machine.node_health import MissedWrites, NodeHealth
-from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
-from kvbus.client.machine.watch_ranking import nodes_to_avoid
+from kvbus.client.machine.node_health import NodeHealth
+from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("nan"), "5"])
@@ -37,32 +36,32 @@ def test_moving_replica_is_preferred_to_an_avoided_one(keyspace: str) -> None:
         assert [each.address for each in choose_sources(topology, keyspace, [0], avoided)] == ["a"]
 
 
+def links_with(reports):
+    links = NodeLinks(list(reports))
+    for name, report in reports.items():
+        links.set(name, LinkState.UP)
+        links.nodes[name].report = report
+    NodeHealth(links, lambda: {name: name for name in reports}, is_direct=False).update()
+    return links
+
+
+@pytest.mark.parametrize(("cut_off", "best"), [("b", "cde"), ("bc", "de"), ("bcde", "bcde")])
+def test_watch_prefers_the_nodes_that_all_others_reach(cut_off, best):
+    reports = {name: LinkReport(unreachable=["a"] * (name in cut_off)) for name in "bcde"}
+    links = links_with({"a": LinkReport(unreachable=list(cut_off)), **reports})
+    ranks = {name: links.rank(name, 0.0, is_for_watch=True) for name in "abcde"}
+    assert [name for name, rank in ranks.items() if rank == min(ranks.values())] == list(best)
+    assert all(links.is_usable(name, 0.0) for name in "bcde")
+
+
 @pytest.mark.parametrize("is_confirmed", [True, False])
-def test_node_misses_the_writes_of_a_blamed_node_only_if_both_report_the_cut(is_confirmed: bool) -> None:
-    links = NodeLinks("abc")
-    links.nodes["a"].report = LinkReport(unreachable=["b"], probation=["b", "c"])
-    links.nodes["b"].report = LinkReport(unreachable=["a"] * is_confirmed)
-    health = NodeHealth(links, lambda: {name: name for name in "abc"}, is_direct=False)
-    health.update()
-    assert links.nodes["a"].avoided[Reason.BLAMED] > 0
-    assert health.missing_writes == dict.fromkeys("ab" * is_confirmed, MissedWrites.ORDINARY)
-
-
-@pytest.mark.parametrize(("cut_off", "avoided"), [("bc", "bca"), ("bcde", "a")])
-def test_watch_avoids_the_lost_peers_of_an_isolated_node_that_still_has_others(cut_off, avoided):
-    links = NodeLinks("abcde")
-    for name, node in links.nodes.items():
-        node.report = LinkReport(unreachable=list(cut_off) if name == "a" else ["a"] * (name in cut_off))
-    health = NodeHealth(links, lambda: {name: name for name in "abcde"}, is_direct=False)
-    health.update()
-    assert set(health.missing_writes) == set(avoided)
-    assert nodes_to_avoid(dict.fromkeys("abcde", Reason.NONE), health.missing_writes, {}) == list(avoided)
+def test_node_misses_the_writes_of_a_blamed_node_only_if_both_report_the_cut(is_confirmed):
+    others = {"b": LinkReport(unreachable=["a"] * is_confirmed, probation=["a"]), "c": LinkReport(probation=["a"])}
+    links = links_with({"a": LinkReport(unreachable=["b"]), **others})
+    assert (Reason.MISSES_WRITES in links.rank("b", 0.0, is_for_watch=True)) == is_confirmed
 
 
 def test_node_that_has_missed_a_removal_is_blamed_for_its_lost_link():
-    links = NodeLinks("ab")
-    links.nodes["a"].report, links.nodes["b"].report = LinkReport(removals=1), LinkReport(unreachable=["a"])
-    health = NodeHealth(links, lambda: {name: name for name in "ab"}, is_direct=False)
-    health.update()
-    assert [name for name, node in links.nodes.items() if node.avoided[Reason.BLAMED] > 0] == ["b"]
-    assert not health.missing_writes
+    links = links_with({"a": LinkReport(removals=1), "b": LinkReport(unreachable=["a"])})
+    assert links.rank("a", 0.0, is_for_watch=True) == Reason.NONE
+    assert links.rank("b", 0.0, is_for_watch=True) == Reason.BLAMED
