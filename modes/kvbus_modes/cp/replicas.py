@@ -244,7 +244,7 @@ class Replicas:
         self._is_within_budget = keep_within_budget(logs, self._context.raft_log_bytes)
         if self._archive is not None:
             self._archive.enforce_limits(self.store.key_ranges)
-        self.leader_transfer.return_to_preferred(now, self.output)
+        self.leader_transfer.review(now, self.output)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
         self.snapshots.report_shortfall()

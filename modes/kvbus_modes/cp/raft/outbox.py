@@ -16,6 +16,7 @@ from kvbus.store.disk_reserve import reserve_of
 from kvbus.wire.peer_frames import pack_head
 from kvbus.wire.raft_frames import pack_heartbeat_responses, pack_heartbeats, pack_message
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.raft.leader_transfer import reach_flags
 
 _HEARTBEAT_TYPES = frozenset({Heartbeat, HeartbeatResponse})
 
@@ -69,9 +70,9 @@ class Outbox:
         for peer, heartbeats in heartbeats_by_peer.items():
             out.send_peer(peer, _head(frames.HEARTBEATS, 0, epoch, is_full) + pack_heartbeats(heartbeats))
         for (peer, after_lsn), responses in responses_by_peer.items():
-            reach = frames.REACHES_SOME if self._topology.member_mask & ~self._links.reachable() else frames.REACHES_ALL
-            if avoided := self._links.unreliable():
-                reach |= frames.AVOIDS_SOME | (frames.AVOIDS_ONLY_RECEIVER if avoided == 1 << peer else 0)
+            reach = reach_flags(self._topology, self._links)
+            if self._links.unreliable() == 1 << peer:
+                reach |= frames.AVOIDS_ONLY_RECEIVER
             frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch, is_full, reach) + pack_heartbeat_responses(responses)
             if after_lsn > durable_lsn:
                 self.waiting.append((after_lsn, peer, frame))
