@@ -1,14 +1,15 @@
-"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace][?routing=direct]``) and of node addresses."""
+"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace][?option=value&…]``) and of node addresses."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
 from socket import inet_aton
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import ConfigError
 
 DEFAULT_PORT = 7400
@@ -19,6 +20,8 @@ SIMULATION = "?simulation="
 _SCHEME = "kvbus://"
 _HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
+_OPTIONS = f"routing=direct, retry_writes=true or false, and deadline_ms=1 to {MAX_DEADLINE_MS}"
+_FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Endpoint(NamedTuple):
@@ -44,12 +47,40 @@ def parse_url(url: str) -> Endpoint:
             f"{url!r} belongs to a simulated cluster, which only from_url can reach during the test and in its "
             "process; run pytest with --kvbus-mode real"
         )
-    location = url.removeprefix(_SCHEME).removesuffix(DIRECT_ROUTING)
+    location = split_options(url)[0].removeprefix(_SCHEME)
     hosts, _, path = location.partition("/")
     if "/" in path or "?" in location or "#" in location or "@" in hosts:
-        raise ConfigError(f"{url!r} may contain only nodes, a keyspace and {DIRECT_ROUTING}; {_EXAMPLE}")
+        raise ConfigError(f"{url!r} may contain only nodes, a keyspace and options; {_EXAMPLE}")
     addresses = tuple(f"tcp://{_host_and_port(part.strip(), url)}" for part in hosts.split(","))
     return Endpoint(addresses, unquote(path) or DEFAULT_KEYSPACE)
+
+
+def split_options(url: str) -> tuple[str, dict[str, Any]]:
+    """Return a URL without its options, and the options as arguments for a client.
+
+    >>> split_options("kvbus://db1/ledger?retry_writes=true&deadline_ms=10000")
+    ('kvbus://db1/ledger', {'retry_writes': True, 'deadline_ms': 10000})
+
+    Raises:
+        ConfigError: An option is unknown, invalid or repeated.
+    """
+    location, separator, query = url.partition("&" if SIMULATION in url else "?")
+    options: dict[str, Any] = {}
+    if not url.startswith(_SCHEME):
+        return url, options
+    for part in query.split("&") if separator else ():
+        name, _, text = part.partition("=")
+        if name in options:
+            raise ConfigError(f"{url!r} sets {name} twice; remove one of them")
+        if part == "routing=direct":
+            options[name] = text
+        elif name == "retry_writes" and text.lower() in _FLAGS:
+            options[name] = _FLAGS[text.lower()]
+        elif name == "deadline_ms" and re.fullmatch("[0-9]{1,9}", text) and 0 < int(text) <= MAX_DEADLINE_MS:
+            options[name] = int(text)
+        else:
+            raise ConfigError(f"{url!r} has an unknown or invalid option; the options are {_OPTIONS}")
+    return location, options
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:

@@ -133,9 +133,9 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "txn": OperationSpec(
         "key",
         "write",
-        ("expect", "put", "delete", "get", "once"),
+        ("expect", "put", "delete", "get", "once", "retire"),
         ("ttl_ms", "keep_ttl", "with_leader"),
-        write_fields=("put", "delete"),
+        write_fields=("put", "delete", "retire"),
         is_write=True,
         reply="transaction",
         feature="txn",
@@ -157,7 +157,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "update": OperationSpec(
         "key",
         "write",
-        ("key", "add", "remove", "fields"),
+        ("key", "add", "remove", "fields", "once"),
         (*_KEY_WRITE, "ttl_ms"),
         is_write=True,
         reply="counts",

@@ -33,6 +33,7 @@ class Transaction(NamedTuple):
         writes: The writes, which are applied only if all conditions hold.
         reads: The keys whose values are returned, as they were before the writes.
         once: The idempotency id.
+        retires_id: Whether the transaction uses up its id even if it has no writes.
     """
 
     keys: list[bytes]
@@ -40,6 +41,7 @@ class Transaction(NamedTuple):
     writes: Mapping[bytes, Write]
     reads: Sequence[bytes]
     once: bytes | None
+    retires_id: bool = False
 
 
 class TransactionCall(Call):

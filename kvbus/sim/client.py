@@ -12,7 +12,8 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
-from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine, Routing
+from kvbus.client.machine.retrying_machine import new_machine
+from kvbus.client.machine.state_machine import SWEEP_SECONDS, Routing
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError, RequestTimeout
@@ -61,9 +62,12 @@ class ClientShell:
         beside: int | None = None,
         first_home: int = 0,
         packing: bool = True,
+        retry_writes: bool = False,
     ) -> None:
-        self.machine = ClientMachine(
-            addresses, routing=routing, packing=packing, client_name="kvbus-python/sim", node_offset=first_home
+        self.retry_writes = retry_writes
+        new_id = Random(f"ids {end} {first_home}").randbytes if retry_writes else None
+        self.machine = new_machine(
+            addresses, new_id, routing=routing, packing=packing, client_name="kvbus-python/sim", node_offset=first_home
         )
         self.end = end
         self.timeline = timeline
@@ -195,6 +199,7 @@ class SimClient(BlockingOperations):
             lambda: shell.timeline.now,
             self._sleep,
             Random(shell.end).random,
+            retry_writes=shell.retry_writes,
         )
         self._shell = shell
         self._pass_time = pass_time

@@ -467,7 +467,12 @@ class World:
         return any(mode is not None and mode.status().get("learners") for mode in modes)
 
     def open_shell(
-        self, *nodes: str, routing: Routing = "direct", beside: str | None = None, packing: bool = True
+        self,
+        *nodes: str,
+        routing: Routing = "direct",
+        beside: str | None = None,
+        packing: bool = True,
+        retry_writes: bool = False,
     ) -> ClientShell:
         """Open a non-blocking client.
 
@@ -477,6 +482,7 @@ class World:
             beside: During a network partition, the client is on the same side as this node. If it is None, network
                 partitions do not affect the client.
             packing: Whether operations may share a request.
+            retry_writes: Whether the client repeats the operations of CP keyspaces until their outcome is known.
 
         Returns:
             The client's transport, which accepts operations without waiting for their replies.
@@ -485,7 +491,7 @@ class World:
         shell = ClientShell(
             end, [address_of(name) for name in nodes or self.names], self.timeline, self.network, self,
             routing=routing, beside=None if beside is None else self.topology.index[beside],
-            first_home=self.rng.getrandbits(16), packing=packing,
+            first_home=self.rng.getrandbits(16), packing=packing, retry_writes=retry_writes,
         )  # fmt: skip
         self._clients[end] = shell
         return shell

@@ -37,7 +37,10 @@ RECURRING_FAULTS = (
 REMEDIES = ("replace", "force_remove")
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
-WORKLOADS = ("deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets")
+WORKLOADS = (
+    "deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets",
+    "retry_writes",
+)  # fmt: skip
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "racks", "sync")
 _SWARM_FAULTS = (

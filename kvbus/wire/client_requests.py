@@ -221,9 +221,10 @@ class RequestParser:
             columns.contexts.append(once)
         elif op == "update":
             edit = request_fields.edit(fields, keyspace.limits or self._limits)
+            once = request_fields.once(fields, "an update")
             columns = self._column_for(call, name, options, [key])
             columns.values.append(edit)
-            columns.contexts.append(None)
+            columns.contexts.append(once)
         elif op == "touch":
             if options.ttl_ms is None:
                 raise BadRequest("touch needs ttl_ms: the new TTL in milliseconds, counted from now")

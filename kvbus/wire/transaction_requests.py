@@ -46,7 +46,10 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
         raise _too_many_keys(len(keys))
     if (size := sum(map(len, keys)) + value_bytes) > limits.transaction_bytes:
         raise _too_many_bytes(str(size), limits)
-    return Transaction(keys, expected, written, reads, request_fields.once(fields, "a transaction"))
+    once, retires_id = request_fields.once(fields, "a transaction"), request_fields.flag(fields, "retire")
+    if retires_id and once is None:
+        raise BadRequest("retire needs once, the id to use up; send both, or omit retire")
+    return Transaction(keys, expected, written, reads, once, retires_id)
 
 
 def _array(fields: Mapping[str, object], name: str) -> list[object]:

@@ -53,14 +53,15 @@ from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.batching import FRAME_KEYS
-from kvbus.client.machine.state_machine import ClientMachine, Routing
+from kvbus.client.machine.retrying_machine import new_machine
+from kvbus.client.machine.state_machine import Routing
 from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import Simulation, Transport, simulated_urls
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
+from kvbus.client.url import parse_addresses, parse_url, split_options
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 
@@ -88,6 +89,8 @@ class AsyncClient:
             belong to the cluster of the first node that the client uses.
         key: The path or the contents of a secured cluster's credentials file. The default is the environment
             variable ``KVBUS_KEY``. An empty string means no credentials.
+        retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known or their deadline
+            has passed. Each write takes effect at most once. Writes to AP keyspaces are never repeated.
 
     Raises:
         ConfigError: An address is malformed, or the credentials file cannot be used.
@@ -112,12 +115,16 @@ class AsyncClient:
         packing: bool = True,
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
+        retry_writes: bool = False,
     ) -> None:
         self._defaults = default_params(keyspace, deadline_ms)
-        self._caller = Caller(BatchOperation, self._defaults, UnreadErrors(), monotonic, random)
+        self._caller = Caller(
+            BatchOperation, self._defaults, UnreadErrors(), monotonic, random, retry_writes=retry_writes
+        )
         self._make_machine = partial(
-            ClientMachine,
+            new_machine,
             parse_addresses(addresses),
+            os.urandom if retry_writes else None,
             routing=routing,
             packing=packing,
             expected=expected,
@@ -137,12 +144,14 @@ class AsyncClient:
         packing: bool = True,
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
+        retry_writes: bool = False,
     ) -> Self:
         """Open a client from a cluster URL.
 
         Args:
             url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
-                defaults to ``default``. A URL that ends in ``?routing=direct`` overrides ``routing``.
+                defaults to ``default``. A query such as ``?routing=direct&deadline_ms=10000&retry_writes=true``
+                overrides the arguments of the same names.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
@@ -151,6 +160,7 @@ class AsyncClient:
                 must belong to the cluster of the first node that the client uses.
             key: The path or the contents of a secured cluster's credentials file. The default is the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
+            retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
 
         Returns:
             The new client.
@@ -158,21 +168,17 @@ class AsyncClient:
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
-        if (target := simulated_urls.get(url)) is not None:
+        location, overrides = split_options(url)
+        # A subclass with its own constructor may not know ``retry_writes``, so pass it only if it is set.
+        options: dict[str, Any] = {"deadline_ms": deadline_ms, "routing": routing}
+        options |= ({"retry_writes": True} if retry_writes else {}) | overrides
+        if (target := simulated_urls.get(location)) is not None:
             # A client opens no socket before its first operation, so this address is never used.
-            client = cls("inproc://simulated", keyspace=target.keyspace, deadline_ms=deadline_ms, key="")
-            client._simulate(target.connect(routing, packing))
+            client = cls("inproc://simulated", keyspace=target.keyspace, key="", **options)
+            client._simulate(target.connect(options["routing"], packing, client._caller.retry_writes))
             return client
         addresses, keyspace = parse_url(url)
-        return cls(
-            addresses,
-            keyspace=keyspace,
-            deadline_ms=deadline_ms,
-            routing="direct" if url.endswith(DIRECT_ROUTING) else routing,
-            packing=packing,
-            expected=expected,
-            key=key,
-        )
+        return cls(addresses, keyspace=keyspace, packing=packing, expected=expected, key=key, **options)
 
     def _connect(self) -> None:
         self._process = os.getpid()

@@ -70,6 +70,7 @@ class Caller(NamedTuple):
     random_bytes: Callable[[int], bytes] = os.urandom
     # The real clients of a process share the default, because a worker may open a new client for each job.
     lock_turns: LockTurns = LockTurns()
+    retry_writes: bool = False
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -72,13 +72,14 @@ def put(
     context = None if ctx is None else bytes_only(ctx, "ctx")
     if type(key) is bytes and type(value) is bytes:
         return factory("put", defaults, key, value, context)
-    operation = factory("put", defaults, to_bytes(key, "key"), _wire_value(value), context)
+    operation = factory("put", defaults, to_bytes(key, "key"), wire_value(value), context)
     # Batches are sized by the length of their values, which does not measure a collection.
     operation.alone = type(operation.value) is dict
     return operation
 
 
-def _wire_value(value: object) -> WireValue:
+def wire_value(value: object) -> WireValue:
+    """Convert the value of a put to the form that a request carries."""
     if not isinstance(value, TypedValue):
         return to_bytes(value, "value")
     if isinstance(cast("object", value.members), str | bytes):
@@ -116,7 +117,7 @@ def cas(
     params = resolve_params(defaults, {**options, "rev": rev}, CAS_OPTIONS | {"rev"}, "cas")
     if type(rev) is not int:
         raise TypeError("rev must be an int: the rev of an earlier reply, or 0 for a key that must not exist")
-    return factory("cas", params, to_bytes(key, "key"), None if value is None else _wire_value(value), None)
+    return factory("cas", params, to_bytes(key, "key"), None if value is None else wire_value(value), None)
 
 
 def incr(
@@ -240,11 +241,11 @@ def _txn_revision(key: object, rev: object) -> tuple[bytes, int]:
 
 def _txn_put(key: object, value: object) -> tuple[object, ...]:
     if not isinstance(value, tuple):
-        return to_bytes(key, "key"), _wire_value(value)
+        return to_bytes(key, "key"), wire_value(value)
     pair = cast("tuple[object, ...]", value)
     if len(pair) != 2:
         raise TypeError("put maps each key to a value or to (value, ttl_ms)")
-    return to_bytes(key, "key"), _wire_value(pair[0]), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
+    return to_bytes(key, "key"), wire_value(pair[0]), None if pair[1] is None else _unsigned(pair[1], "ttl_ms")
 
 
 def _txn_keys(keys: Iterable[Text], name: str) -> tuple[bytes, ...]:

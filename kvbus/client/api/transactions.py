@@ -23,6 +23,7 @@ _LAST_ATTEMPT = 3
 
 A commit that timed out would have an unknown outcome, so it is better to fail before it is sent.
 """
+_LONGEST_ATTEMPT_SECONDS = 0.25
 
 
 class Attempt:
@@ -192,6 +193,9 @@ class TransactLoop:
         self._attempts += 1
         now = self._caller.clock()
         elapsed = now - self.attempt.started_at
+        if self._caller.retry_writes:
+            # The attempt may have waited for a failover, which says nothing about the duration of the next one.
+            elapsed = min(elapsed, _LONGEST_ATTEMPT_SECONDS)
         spare = self._deadline - now - elapsed * _LAST_ATTEMPT
         if spare <= 0:
             raise TxnConflict(

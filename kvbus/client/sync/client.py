@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import getrandbits, random
 from time import monotonic, sleep
-from typing import Self, cast
+from typing import Any, Self, cast
 
 from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
@@ -15,7 +15,8 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Watch
-from kvbus.client.machine.state_machine import ClientMachine, Routing
+from kvbus.client.machine.retrying_machine import new_machine
+from kvbus.client.machine.state_machine import Routing
 from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
 from kvbus.client.sync.lock import Lock
@@ -27,7 +28,7 @@ from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import simulated_urls
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import DIRECT_ROUTING, parse_addresses, parse_url
+from kvbus.client.url import parse_addresses, parse_url, split_options
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import WRITES
 
@@ -52,6 +53,8 @@ class Client(BlockingOperations):
             belong to the cluster of the first node that the client uses.
         key: The path or the contents of a secured cluster's credentials file. The default is the environment
             variable ``KVBUS_KEY``. An empty string means no credentials.
+        retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known or their deadline
+            has passed. Each write takes effect at most once. Writes to AP keyspaces are never repeated.
 
     Raises:
         ConfigError: An address is malformed, or the credentials file cannot be used.
@@ -74,8 +77,9 @@ class Client(BlockingOperations):
         packing: bool = True,
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
+        retry_writes: bool = False,
     ) -> None:
-        super().__init__(default_params(keyspace, deadline_ms), monotonic, sleep, random)
+        super().__init__(default_params(keyspace, deadline_ms), monotonic, sleep, random, retry_writes=retry_writes)
         self._addresses, self._packing, self._expected = parse_addresses(addresses), packing, expected
         self._routing: Routing = routing
         self._key = key
@@ -95,12 +99,14 @@ class Client(BlockingOperations):
         packing: bool = True,
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
+        retry_writes: bool = False,
     ) -> Self:
         """Open a client from a cluster URL.
 
         Args:
             url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
-                defaults to ``default``. A URL that ends in ``?routing=direct`` overrides ``routing``.
+                defaults to ``default``. A query such as ``?routing=direct&deadline_ms=10000&retry_writes=true``
+                overrides the arguments of the same names.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
                 first reachable address.
@@ -109,6 +115,7 @@ class Client(BlockingOperations):
                 must belong to the cluster of the first node that the client uses.
             key: The path or the contents of a secured cluster's credentials file. The default is the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
+            retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
 
         Returns:
             The new client.
@@ -116,18 +123,15 @@ class Client(BlockingOperations):
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
-        if url in simulated_urls:
-            return cast("Self", simulated_urls[url].open_blocking(deadline_ms=deadline_ms))
+        location, overrides = split_options(url)
+        # A subclass with its own constructor may not know ``retry_writes``, so pass it only if it is set.
+        options: dict[str, Any] = {"deadline_ms": deadline_ms, "routing": routing}
+        options |= ({"retry_writes": True} if retry_writes else {}) | overrides
+        if location in simulated_urls:
+            del options["routing"]
+            return cast("Self", simulated_urls[location].open_blocking(**options))
         addresses, keyspace = parse_url(url)
-        return cls(
-            addresses,
-            keyspace=keyspace,
-            deadline_ms=deadline_ms,
-            routing="direct" if url.endswith(DIRECT_ROUTING) else routing,
-            packing=packing,
-            expected=expected,
-            key=key,
-        )
+        return cls(addresses, keyspace=keyspace, packing=packing, expected=expected, key=key, **options)
 
     def watch(
         self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0, keyspace: str | None = None
@@ -216,8 +220,9 @@ class Client(BlockingOperations):
         return self._machine.degraded_writes
 
     def _connect(self) -> None:
-        self._machine = ClientMachine(
+        self._machine = new_machine(
             self._addresses,
+            os.urandom if self._caller.retry_writes else None,
             routing=self._routing,
             packing=self._packing,
             client_name=new_client_name(),
@@ -315,6 +320,7 @@ class Client(BlockingOperations):
             packing=self._packing,
             expected=self._expected,
             key=self._key,
+            retry_writes=self._caller.retry_writes,
         ) as other:
             other._run(operations)
 

@@ -50,9 +50,11 @@ class BlockingOperations(ABC):
         clock: Callable[[], float],
         pause: Callable[[float], object],
         random: Callable[[], float],
+        *,
+        retry_writes: bool = False,
     ) -> None:
         self._defaults = defaults
-        self._caller = Caller(Operation, defaults, UnreadErrors(), clock, random)
+        self._caller = Caller(Operation, defaults, UnreadErrors(), clock, random, retry_writes=retry_writes)
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modify_locks = {os.getpid(): ModifyLocks()}

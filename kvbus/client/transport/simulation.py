@@ -40,13 +40,13 @@ class SimulatedUrl(NamedTuple):
     """The target of a simulated cluster's URL.
 
     Attributes:
-        open_blocking: Opens a blocking client with the given ``deadline_ms``.
-        connect: Connects an asyncio client with the given ``routing`` and ``packing``.
+        open_blocking: Opens a blocking client with the given ``deadline_ms`` and ``retry_writes``.
+        connect: Connects an asyncio client with the given ``routing``, ``packing`` and ``retry_writes``.
     """
 
     keyspace: str
     open_blocking: Callable[..., object]
-    connect: Callable[[Routing, bool], Simulation]
+    connect: Callable[[Routing, bool, bool], Simulation]
 
 
 simulated_urls: dict[str, SimulatedUrl] = {}

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Container, Sequence
 from math import inf
 
+from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.replies import TxnConflict
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError
@@ -15,7 +16,6 @@ from kvbus.gateway.redis.commands.sets import combine, combine_in_steps, scard, 
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import Call, Job, Transaction
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, REPLY_TOO_LARGE, RedisError, Reply
-from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS
 from kvbus.gateway.redis.requests.store import COLLECTION_READ_BYTES, MIN_READ_KEYS, Store, Stored
 from kvbus.gateway.redis.scripts.messages import LIMIT_KIND
 from kvbus.gateway.redis.scripts.script import Attempt, ScriptsBusy

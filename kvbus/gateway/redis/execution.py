@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import cast
 
+from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.replies import TxnConflict
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
@@ -13,7 +14,7 @@ from kvbus.errors import ClientError, Conflict, TooLarge, Unauthorized
 from kvbus.gateway.redis.evaluation import Evaluation, run
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import RedisError, Reply
-from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
+from kvbus.gateway.redis.requests.retries import error_reply
 from kvbus.gateway.redis.requests.store import Store
 from kvbus.gateway.redis.requests.turns import Losses
 from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
 from kvbus.core.typed.values import PLAIN
@@ -19,7 +20,7 @@ from kvbus.errors import ClientError
 from kvbus.gateway.redis.execution import execute
 from kvbus.gateway.redis.job import GET, SET, Job, Transaction
 from kvbus.gateway.redis.replies import OK, RedisError, Reply
-from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, error_reply
+from kvbus.gateway.redis.requests.retries import error_reply
 from kvbus.gateway.redis.requests.store import Store, chosen_sibling
 from kvbus.gateway.redis.tasks import Tasks
 from kvbus.gateway.redis.view import KeyspaceInfo

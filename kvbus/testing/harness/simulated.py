@@ -106,7 +106,7 @@ class SimulatedCluster(Cluster):
         url = f"kvbus://{name or ','.join(self.names)}/{keyspace}{self._url_query}"
         simulated_urls[url] = SimulatedUrl(
             keyspace,
-            partial(self.client, name, keyspace=keyspace),
+            partial(self._open_client, name, keyspace),
             partial(self._connect, name),
         )
         return url
@@ -115,7 +115,11 @@ class SimulatedCluster(Cluster):
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
         if name is not None:
             self._check(name)
-        shell, pass_time = self._open_shell(name, "topology", packing=True), partial(self.virtual_time.run, inf)
+        return self._open_client(name, keyspace, deadline_ms)
+
+    def _open_client(self, name: str | None, keyspace: str, deadline_ms: int, retry_writes: bool = False) -> Client:
+        shell = self._open_shell(name, "topology", packing=True, retry_writes=retry_writes)
+        pass_time = partial(self.virtual_time.run, inf)
         client = SimClient(shell, pass_time, keyspace=keyspace, deadline_ms=deadline_ms, guard=self._lock)
         self._opened.append(client)
         return cast("Client", client)
@@ -180,17 +184,19 @@ class SimulatedCluster(Cluster):
         for url in [url for url in simulated_urls if url.endswith(self._url_query)]:
             del simulated_urls[url]
 
-    def _connect(self, name: str | None, routing: Routing, packing: bool) -> Simulation:
-        shell = self._open_shell(name, routing, packing=packing)
+    def _connect(self, name: str | None, routing: Routing, packing: bool, retry_writes: bool) -> Simulation:
+        shell = self._open_shell(name, routing, packing=packing, retry_writes=retry_writes)
         rng = Random(self.world.rng.getrandbits(64))
         return Simulation(
             _ShellTransport(shell, self.virtual_time), self.now, rng, self.virtual_time.claim_running_loop
         )
 
-    def _open_shell(self, name: str | None, routing: Routing, *, packing: bool) -> ClientShell:
+    def _open_shell(self, name: str | None, routing: Routing, *, packing: bool, retry_writes: bool) -> ClientShell:
         nodes = [name] if name else self.names
         with self._lock:
-            shell = self.world.open_shell(*nodes, routing="direct" if name else routing, beside=name, packing=packing)
+            shell = self.world.open_shell(
+                *nodes, routing="direct" if name else routing, beside=name, packing=packing, retry_writes=retry_writes
+            )
         client = f"client {next(self._client_numbers)}{f' at {name}' if name else ''}"
         self.journal.watch(shell.machine, client)
         shell.on_request = partial(self._traffic.on_request, client)

@@ -32,6 +32,7 @@ from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.retried_writes import RetriedWrites
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching
@@ -73,6 +74,7 @@ class _Workload:
         self.counters = None
         if is_cp and "counters" in plan.workloads:
             self.counters = Counters(self.session, rng, has_ttls="ttls" in plan.workloads)
+        self.retried_writes: RetriedWrites | None = None
         self.registers = Recorder()
         self._has_registers = is_cp and "registers" in plan.workloads
 
@@ -88,6 +90,9 @@ class _Workload:
             client.work(end - timeline.now, self._plan.rate / _REGISTER_CLIENTS / 2)
         if "direct_gets" in self._plan.workloads:
             self._start_direct_reader(end)
+        if self.session.mode == "cp" and "retry_writes" in self._plan.workloads:
+            rng = Random(f"retried writes {self._plan.seed} {self.session.keyspace}")
+            self.retried_writes = RetriedWrites(self._world, rng, self.session.keyspace, end)
 
     def read_all(self) -> None:
         """Start the final reads."""
@@ -272,8 +277,8 @@ class SwarmScenario:
             results = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
             if (registers := workload.registers.history()).operations:
                 results += [linearizability(registers), growing_revisions(registers)]
-            if workload.counters is not None and not has_served_wrong_time:
-                results.append(workload.counters.verdict())
+            if not has_served_wrong_time:
+                results += [each.verdict() for each in (workload.counters, workload.retried_writes) if each is not None]
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in results]
         if self._has_backups and not has_served_wrong_time:
             verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))

@@ -6,21 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from kvbus.client.failures import Unreachable
-from kvbus.client.overload import is_sustained
-from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch, TooLarge, Unauthorized, WrongType
+from kvbus.client.api import failover
+from kvbus.client.api.failover import TEMPORARY, Schedule, Steps, combined
+from kvbus.client.api.procedures import Pause
+from kvbus.errors import ClientError, TooLarge, Unauthorized, WrongType
 from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
 T = TypeVar("T")
 Item = TypeVar("Item")
-
-SHORTEST_ATTEMPT_SECONDS = 0.1
-_FIRST_ATTEMPT_SECONDS = 1.0
-# Only requests with equal timeouts can share a frame.
-_TIMEOUT_STEP_MS = 50
-_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.02, 0.1
-_TEMPORARY = (NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unreachable)
 
 
 async def retry_each(
@@ -31,45 +25,41 @@ async def retry_each(
     *,
     is_repeatable: bool,
 ) -> list[T | ClientError]:
-    """Call ``send`` with the items and a timeout in milliseconds, and again with those that failed temporarily.
-
-    After an unknown outcome, an item is sent again only if ``is_repeatable``. Only a success can then replace that
-    outcome, because a later rejection says nothing about the earlier attempt.
-    """
-    started_at = clock.monotonic()
-    outcomes = list(await send(list(items), _timeout_ms(started_at, started_at, deadline, is_repeatable)))
+    """Call ``send`` with the items and a timeout in milliseconds, and again with those that should be retried."""
+    schedule = Schedule(clock.monotonic, deadline, is_repeatable=is_repeatable)
+    outcomes = list(await send(list(items), schedule.timeout_ms()))
     failed: list[int] = [index for index, outcome in enumerate(outcomes) if isinstance(outcome, ClientError)]
-    failed = [index for index in failed if _should_retry(outcomes[index], is_repeatable)]
-    pause = _FIRST_PAUSE_SECONDS
-    while failed and clock.monotonic() + pause + SHORTEST_ATTEMPT_SECONDS < deadline:
-        if all(is_sustained(outcomes[index]) for index in failed):
-            # The client has already retried as often as an overloaded cluster can bear.
-            break
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        timeout_ms = _timeout_ms(started_at, clock.monotonic(), deadline, is_repeatable)
-        retried = await send([items[index] for index in failed], timeout_ms)
+    failed = [index for index in failed if schedule.should_retry(outcomes[index])]
+    while failed and (pause := schedule.next_pause([outcomes[index] for index in failed])):
+        await asyncio.sleep(pause.seconds)
+        retried = await send([items[index] for index in failed], schedule.timeout_ms())
         for index, outcome in zip(failed, retried, strict=True):
-            earlier = outcomes[index]
-            if not isinstance(outcome, ClientError) or (isinstance(earlier, ClientError) and earlier.definite):
-                outcomes[index] = outcome
-        failed = [index for index, each in zip(failed, retried, strict=True) if _should_retry(each, is_repeatable)]
+            outcomes[index] = combined(outcomes[index], outcome)
+        failed = [index for index, each in zip(failed, retried, strict=True) if schedule.should_retry(each)]
     return outcomes
 
 
-async def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
-    """Send a single request by the rules of :func:`retry_each`, and raise its error."""
+def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> Awaitable[T]:
+    """Send a single request until it has a final outcome, and raise its error."""
+    return perform(failover.repeat(send, Schedule(clock.monotonic, deadline, is_repeatable=is_repeatable)))
 
-    async def attempt(_: list[None], timeout_ms: int) -> list[T | ClientError]:
+
+async def perform(steps: Steps[Awaitable[object], T | ClientError]) -> T:
+    """Await the attempts and pauses of a function in :mod:`kvbus.client.api.failover`, and raise its error."""
+    outcome: object = None
+    while True:
         try:
-            return [await send(timeout_ms)]
+            step = steps.send(outcome)
+        except StopIteration as end:
+            result: T | ClientError = end.value
+            break
+        try:
+            outcome = await (asyncio.sleep(step.seconds) if isinstance(step, Pause) else step)
         except ClientError as error:
-            return [error.as_answer()]
-
-    (outcome,) = await retry_each(clock, attempt, [None], deadline, is_repeatable=is_repeatable)
-    if isinstance(outcome, ClientError):
-        raise outcome
-    return outcome
+            outcome = error.as_answer()
+    if isinstance(result, ClientError):
+        raise result
+    return result
 
 
 def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
@@ -77,24 +67,10 @@ def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
     if is_write and not error.definite:
         advice = "repeat it only if applying it twice is harmless"
         return RedisError(f"the write may or may not be applied; {advice} ({error.message})", "UNKNOWN")
-    if isinstance(error, _TEMPORARY) or not error.definite:
+    if isinstance(error, TEMPORARY) or not error.definite:
         return RedisError(f"the cluster is unavailable, and nothing was written ({error.message})", "TRYAGAIN")
     if isinstance(error, WrongType):
         return wrong_type()
     if isinstance(error, TooLarge):
         return RedisError(error.message, kind="request_size")
     return RedisError(error.message, "NOPERM" if isinstance(error, Unauthorized) else "ERR")
-
-
-def _should_retry(outcome: object, is_repeatable: bool) -> bool:
-    return isinstance(outcome, ClientError) and (isinstance(outcome, _TEMPORARY) if outcome.definite else is_repeatable)
-
-
-def _timeout_ms(started_at: float, now: float, deadline: float, is_repeatable: bool) -> int:
-    """Return the timeout of one attempt of a request that was first sent at ``started_at``.
-
-    A repeatable request leaves time to try again if a node does not respond. Each attempt may take as long as all
-    earlier ones together, because a cluster that is merely slow would never answer within a fixed timeout.
-    """
-    seconds = min(deadline - now, max(_FIRST_ATTEMPT_SECONDS, now - started_at)) if is_repeatable else deadline - now
-    return max(1, int(seconds * 1000) // _TIMEOUT_STEP_MS) * _TIMEOUT_STEP_MS

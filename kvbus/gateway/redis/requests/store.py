@@ -6,13 +6,15 @@ unknown outcome, so that clients do not notice a failover and no write is applie
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
 from os import urandom
-from typing import Literal, NamedTuple, cast
+from typing import NamedTuple, cast
 
+from kvbus.client.api import failover
+from kvbus.client.api.failover import ID_BYTES, SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.api.scan import ScanPage
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply, TxnConflict, TxnReply
@@ -24,7 +26,7 @@ from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.commands.packed import ITEM_MEMORY_BYTES, PackedHash, PackedSet
 from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES
-from kvbus.gateway.redis.requests.retries import SHORTEST_ATTEMPT_SECONDS, retry, retry_each
+from kvbus.gateway.redis.requests.retries import perform, retry, retry_each
 from kvbus.gateway.redis.requests.turns import Turns
 from kvbus.gateway.redis.view import Edit, Entry, Increment, KeyspaceInfo, Put, Touch, Update, Value
 from kvbus.gateway.users import Description, User
@@ -38,7 +40,6 @@ COLLECTION_READ_BYTES = 8 << 20
 """Sets and hashes are read in smaller slices than strings, because decoding multiplies their size by up to eight."""
 _UNPACKED_SHARE = 0.25
 """Packing takes time, so a read begins with it only after it has used this part of its memory."""
-_ID_BYTES = 16
 _REPLY_SECONDS = 0.1
 """The part of a command's time that is reserved for noticing a timeout and sending the reply."""
 _WRITE_SHARE = 0.25
@@ -261,7 +262,7 @@ class Store:
 
     async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
         """Write keys that share a tag in a CP keyspace."""
-        idempotency_key = urandom(_ID_BYTES)
+        idempotency_key = urandom(ID_BYTES)
         async with self._reserve(sum(map(len, items.values())), deadline):
             await retry(
                 self.clock,
@@ -317,72 +318,41 @@ class Store:
             if entry.value is not None
         }
         delete = [key for key in written if key not in put]
-        idempotency_key = urandom(_ID_BYTES) if written else None
-        conflicts: list[TxnConflict] = []
+        idempotency_key = urandom(ID_BYTES) if written else None
 
-        async def send(timeout_ms: int) -> None:
-            try:
-                await self._client.txn(
-                    expect=expect,
-                    put=put,
-                    delete=delete,
-                    id=idempotency_key,
-                    keep_ttl=bool(kept),
-                    keyspace=self._name,
-                    deadline_ms=timeout_ms,
-                )
-            except TxnConflict as conflict:
-                conflicts.append(conflict)
-                raise
-
-        try:
-            await retry(self.clock, send, deadline, is_repeatable=True)
-        except ClientError as error:
-            if error.definite or not conflicts:
-                raise
-            # An attempt was lost, and its retry has shown that it had not committed by then. It could still arrive. A
-            # revision never returns, but a key that had to be missing can be deleted again.
-            conflict = conflicts.pop()
-            if idempotency_key is None or any(rev and conflict.current[key].rev != rev for key, rev in expect.items()):
-                raise conflict from None
-            match await self._fence(next(iter(entries)), idempotency_key, deadline):
-                case "fenced":
-                    raise conflict from None
-                case "unknown":
-                    raise
-                case "committed":
-                    return
-
-    async def _fence(
-        self, key: bytes, idempotency_key: bytes, deadline: float
-    ) -> Literal["fenced", "committed", "unknown"]:
-        """Use up the id of a lost transaction on ``key``, by deleting a key with the same tag that does not exist."""
-        placement = (await self.describe()).placement
-        tag = tag_of(placement, key)
-        unused_key = b"{%b}%b" % (tag, idempotency_key.hex().encode())
-        if tag_of(placement, unused_key) != tag:
-            return "unknown"
-        attempts: list[int] = []
-
-        async def send(timeout_ms: int) -> TxnReply:
-            attempts.append(timeout_ms)
-            return await self._client.txn(
-                expect={unused_key: 0},
-                delete=[unused_key],
+        def send(timeout_ms: int) -> Awaitable[TxnReply]:
+            return self._client.txn(
+                expect=expect,
+                put=put,
+                delete=delete,
                 id=idempotency_key,
+                keep_ttl=bool(kept),
                 keyspace=self._name,
                 deadline_ms=timeout_ms,
             )
 
-        try:
-            reply = await retry(self.clock, send, deadline, is_repeatable=True)
-        except ClientError:
-            return "unknown"
-        # After a retry, the id may have been used by the fence itself.
-        return "fenced" if not reply.replayed else "committed" if len(attempts) == 1 else "unknown"
+        if idempotency_key is None:
+            await perform(failover.read(send, self.clock.monotonic, deadline))
+        else:
+            retire_id = partial(self._retire_id, next(iter(entries)), idempotency_key)
+            await perform(failover.commit(send, retire_id, expect, self.clock.monotonic, deadline))
+
+    async def _retire_id(self, key: bytes, idempotency_key: bytes, timeout_ms: int) -> TxnReply:
+        """Use up the id of a lost transaction on ``key``, by deleting a key with the same tag that does not exist.
+
+        Unlike the request field ``retire``, this also works with nodes of older versions.
+        """
+        placement = (await self.describe()).placement
+        tag = tag_of(placement, key)
+        unused_key = b"{%b}%b" % (tag, idempotency_key.hex().encode())
+        if tag_of(placement, unused_key) != tag:
+            raise Unsupported("no other key can have the same tag")
+        return await self._client.txn(
+            expect={unused_key: 0}, delete=[unused_key], id=idempotency_key, keyspace=self._name, deadline_ms=timeout_ms
+        )
 
     async def increment(self, keyspace: KeyspaceInfo, key: bytes, by: int, deadline: float) -> int:
-        idempotency_key = urandom(_ID_BYTES) if keyspace.is_cp else None
+        idempotency_key = urandom(ID_BYTES) if keyspace.is_cp else None
         return await retry(
             self.clock,
             lambda timeout_ms: self._client.incr(

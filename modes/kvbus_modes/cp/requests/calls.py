@@ -41,14 +41,14 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "cas": frozenset({"rev", "ttl_ms", "keep_ttl", "receipt"}),
     "touch": frozenset({"rev", "ttl_ms", "receipt"}),
     "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
-    TXN: frozenset({"expect", "put", "delete", "get", "once", "ttl_ms", "keep_ttl"}),
+    TXN: frozenset({"expect", "put", "delete", "get", "once", "retire", "ttl_ms", "keep_ttl"}),
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
 }
 TYPED_OPERATIONS: Mapping[str, frozenset[str]] = {
     **OPERATIONS,
     "get": OPERATIONS["get"] | {"any_type"},
-    "update": frozenset({"add", "remove", "fields", "ttl_ms", "receipt"}),
+    "update": frozenset({"add", "remove", "fields", "once", "ttl_ms", "receipt"}),
 }
 _ENGINE_HEAD = Struct(">4xH")
 """Reads the partition from an engine key."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from struct import Struct, pack
+from typing import cast
 
 from kvbus.core.keyspace import Keyspace, escaped
 from kvbus.core.placement.tags import tag_of
@@ -32,6 +33,7 @@ _ACTION = Struct("<BQ")
 _GET, _PUT, _DELETE, _KEEP_TTL = 1, 2, 4, 8
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
 _NO_WRITE = Write(None)
+_UNUSED_KEY = b"\x00kvbus-retired "
 _DISPLAYED_KEY_BYTES = 64
 _KEYS_PER_READ = 32
 
@@ -78,6 +80,11 @@ def build_request(transaction: Transaction, keyspace: Keyspace, head: bytes, gro
         tag = tag_of(keyspace.placement, transaction.keys[0])
         scoped_id = pack("<I", len(tag)) + tag + transaction.once
     keys = [*map(head.__add__, transaction.keys)]
+    if transaction.retires_id:
+        # Every leader, even one of an older version, records the id if the transaction deletes a key that is missing.
+        keys.append(head + _UNUSED_KEY + cast("bytes", transaction.once))
+        actions.append(_ACTION.pack(_DELETE, 0))
+        expected.append(bytes(REVISION_BYTES))
     return Txn(keyspace.space, group, deadline_ms, head, keys, actions, expected, scoped_id)
 
 

@@ -1,0 +1,165 @@
+"""The form in which ``retry_writes`` sends each operation, so that a repetition or a delayed copy has no effect.
+
+- A read is repeated as it is.
+- An increment, an update and a transaction get a random id, which the Raft group remembers for an hour.
+- A put, a delete and a ``cas`` are sent as a transaction with such an id.
+- A touch is tied to one revision. If its outcome is unknown, the value is written again, which ends that revision.
+
+An AP keyspace refuses all these forms of a write. The operation is then sent once, as the caller has issued it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+from kvbus.client.api import failover, requests
+from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, ID_BYTES, Schedule, is_unknown
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import RequestParams
+from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, plain_outcome
+from kvbus.core.operations import WRITES
+from kvbus.core.transaction import TXN
+from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
+from kvbus.rejections import rejected_field
+
+Steps = failover.Steps[Operation, Outcome]
+Fields = dict[str, Any]
+
+_REFUSALS = (BadRequest, TooLarge, UnknownOp, Unsupported)
+_TXN_OPTIONS = frozenset({"ttl_ms", "keep_ttl", "rev"})
+"""The options of a single write that a transaction can express."""
+_MAX_ROUNDS = 4
+"""A write that must read first is sent without retries after other writers have intervened this often."""
+
+
+class RepeatedCall:
+    """The attempts of one operation.
+
+    Attributes:
+        has_found_ap: Whether a reply has shown that the keyspace has no revisions or no ids.
+    """
+
+    def __init__(self, operation: Operation, clock: Callable[[], float], random_bytes: Callable[[int], bytes]) -> None:
+        self._operation, self._clock, self._random_bytes = operation, clock, random_bytes
+        self._deadline, self._key = operation.deadline, operation.key or b""
+        self._fields: Fields = dict(operation.params.options)
+        self.has_found_ap = False
+
+    def send_once(self) -> Steps:
+        """Send the operation as the caller has issued it."""
+        timeout_ms = Schedule(self._clock, self._deadline, is_repeatable=False).timeout_ms()
+        outcome: Outcome = yield self._copy(self._fields, timeout_ms)
+        return outcome
+
+    def send_until_decided(self) -> Steps:
+        """Repeat the operation until its outcome is known or its deadline is near."""
+        operation, fields = self._operation, self._fields
+        kind = operation.kind
+        if kind not in WRITES or (kind == TXN and "put" not in fields and "delete" not in fields):
+            return (yield from self._read(partial(self._copy, fields)))
+        outcome: Outcome | None = None
+        if kind in ("incr", "update"):
+            send = partial(self._copy, {"once": self._random_bytes(ID_BYTES), **fields})
+            outcome = yield from failover.repeat(send, Schedule(self._clock, self._deadline))
+        elif kind == TXN:
+            has_own_reads = "get" in fields and "once" not in fields
+            outcome = yield from (self._read_and_commit() if has_own_reads else self._commit(fields))
+        elif operation.ctx is None and _TXN_OPTIONS.issuperset(fields):
+            outcome = yield from (self._touch() if kind == "touch" else self._write())
+        if isinstance(outcome, Unsupported) and rejected_field(outcome) == "once":
+            self.has_found_ap = True
+        if outcome is None or isinstance(outcome, _REFUSALS):
+            return (yield from self.send_once())
+        return outcome
+
+    def _write(self) -> Steps:
+        """Send a put, a delete or a ``cas`` as a transaction, and convert the reply."""
+        key, value, fields = self._key, self._operation.value, dict(self._fields)
+        if (rev := fields.pop("rev", None)) is not None:
+            fields["expect"] = ((key, rev),)
+        fields |= {"delete": (key,)} if value is None else {"put": ((key, value),)}
+        outcome = yield from self._commit(fields)
+        if isinstance(outcome, TxnConflict):
+            return Conflict(outcome.message, details={"rev": outcome.current[key].rev})
+        return plain_outcome(None, outcome.rev or 0) if isinstance(outcome, TxnReply) else outcome
+
+    def _commit(self, fields: Fields) -> Steps:
+        """Repeat a transaction. An id from the caller is never retired, because the caller may use it again."""
+        is_callers_id = "once" in fields
+        fields = {"once": self._random_bytes(ID_BYTES), **fields}
+        retirement = {"get": (self._key,), "once": fields["once"], "retire": True}
+        outcome = yield from failover.commit(
+            partial(self._request, TXN, fields),
+            None if is_callers_id else partial(self._request, TXN, retirement),
+            dict(fields.get("expect", ())),
+            self._clock,
+            self._deadline,
+        )
+        return TxnReply(outcome.rev, []) if isinstance(outcome, TxnReply) and not is_callers_id else outcome
+
+    def _read_and_commit(self) -> failover.Steps[Operation, Outcome | None]:
+        """Split a transaction that reads and writes, because a replayed one no longer has the earlier values."""
+        reads: Fields = {name: self._fields[name] for name in ("expect", "get") if name in self._fields}
+        writes = {name: value for name, value in self._fields.items() if name not in reads}
+        for _ in range(_MAX_ROUNDS):
+            before = yield from self._read(partial(self._request, TXN, reads))
+            if not isinstance(before, TxnReply):
+                return before
+            expect = dict(zip(reads["get"], (each.rev for each in before.reads), strict=True))
+            outcome = yield from self._commit(
+                {**writes, "expect": (*(expect | dict(reads.get("expect", ()))).items(),)}
+            )
+            if not isinstance(outcome, TxnConflict):
+                return outcome._replace(reads=before.reads) if isinstance(outcome, TxnReply) else outcome
+        return None
+
+    def _touch(self) -> failover.Steps[Operation, Outcome | None]:
+        if "rev" in self._fields:
+            return (yield from self._touch_revision(self._fields["rev"]))
+        for _ in range(_MAX_ROUNDS):
+            current = yield from self._get()
+            if not isinstance(current, GetReply):
+                return current
+            if current.rev is None:
+                self.has_found_ap = True
+                return None
+            outcome = (yield from self._touch_revision(current.rev)) if current.rev else {"touched": False}
+            if not current.rev or isinstance(outcome, ClientError) or cast("Fields", outcome).get("touched"):
+                return outcome
+        return None
+
+    def _touch_revision(self, rev: int) -> Steps:
+        def send(timeout_ms: int) -> Operation:
+            return self._copy({**self._fields, "rev": rev}, min(timeout_ms, int(FIRST_ATTEMPT_SECONDS * 1000)))
+
+        outcome: Outcome = yield from failover.repeat(send, Schedule(self._clock, self._deadline, is_repeatable=False))
+        if not is_unknown(outcome) or not isinstance(current := (yield from self._get()), GetReply):
+            return outcome
+        if not rev or current.rev != rev:
+            return {"touched": False}
+        value = requests.wire_value(current.values[0] if current.values else current.typed_value)
+        put = (self._key, value, self._fields["ttl_ms"])
+        rewrite = yield from self._commit({"expect": ((self._key, rev),), "put": (put,)})
+        return {"touched": isinstance(rewrite, TxnReply)} if isinstance(rewrite, TxnReply | TxnConflict) else outcome
+
+    def _get(self) -> Steps:
+        outcome = yield from self._read(partial(self._request, "get", {}))
+        if isinstance(outcome, WrongType):
+            return (yield from self._read(partial(self._request, "get", {"any_type": True})))
+        return outcome
+
+    def _read(self, send: Callable[[int], Operation]) -> Steps:
+        return failover.read(send, self._clock, self._deadline)
+
+    def _copy(self, fields: Fields, timeout_ms: int) -> Operation:
+        original = self._operation
+        copy = self._request(original.kind, fields, timeout_ms)
+        copy.value, copy.ctx, copy.alone = original.value, original.ctx, original.alone
+        return copy
+
+    def _request(self, kind: str, fields: Fields, timeout_ms: int) -> Operation:
+        keyspace, deadline_ms, _ = self._operation.params
+        params = RequestParams(keyspace, min(timeout_ms, deadline_ms), tuple(fields.items()))
+        return Operation(kind, params, self._operation.key)

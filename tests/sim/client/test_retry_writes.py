@@ -1,0 +1,286 @@
+"""A client with ``retry_writes`` repeats CP writes through lost replies and failovers, and applies each one once."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from kvbus import AsyncClient, Client, TxnConflict
+from kvbus.client.url import parse_url, split_options
+from kvbus.errors import BadRequest, ConfigError, Conflict, RequestTimeout, Unsupported
+from kvbus.sim.client import SimClient
+from kvbus.wire.cbor import decode_map
+from tests.sim.worlds import settled_world
+
+KEYSPACES = {"keys": {}, "tags": {"placement": "tags"}, "typed": {"typed": True}}
+
+
+def world_with_keyspaces(seed=1):
+    world = settled_world(3, seed=seed)
+    for name, settings in KEYSPACES.items():
+        world.change_members("admin.keyspace", {"name": name, "mode": "cp", **settings})
+    world.change_members("admin.keyspace", {"name": "typed-ap", "mode": "ap", "typed": True})
+    world.timeline.run(4)
+    return world
+
+
+@pytest.fixture(scope="module")
+def world():
+    return world_with_keyspaces()
+
+
+class Faulty:
+    """A retrying client whose next write can lose its reply, or be held back in the network."""
+
+    def __init__(self, world, keyspace):
+        self._world, self._shell = world, world.open_shell(routing="topology", retry_writes=True)
+        self.client = SimClient(self._shell, world._pass_time, keyspace=keyspace, deadline_ms=10_000)
+        self.other = world.client(keyspace=keyspace)
+        self.requests, self._lost_id, self._fault, self._held = [], None, None, None
+        self._shell.on_request = lambda address, body: self.requests.append(decode_map(body))
+        self._shell.loses_reply = lambda body: decode_map(body)["id"] == self._lost_id
+        self._shell._port = self
+
+    def lose_reply(self, meanwhile=None):
+        self._fault = "reply", meanwhile
+
+    def hold_request(self, meanwhile=None):
+        self._fault = "request", meanwhile
+
+    def release(self):
+        self._held()
+        self._world.timeline.run(1)
+
+    def index_of(self, address):
+        return self._world.index_of(address)
+
+    def deliver(self, node, client, session, body):
+        request, deliver = decode_map(body), partial(self._world.deliver, node, client, session, body)
+        is_write = request["op"] in ("put", "incr", "update", "touch") or {"put", "delete"} & {*request}
+        if self._fault is None or not is_write:
+            return deliver()
+        (lost, meanwhile), self._fault = self._fault, None
+        if meanwhile is not None:
+            sender = self._world.open_plain_client("n1")
+            send = partial(sender.ask, {**meanwhile, "ks": request["ks"]}, lambda reply: None, patience=5)
+            self._world.timeline.at(self._world.timeline.now + 0.3, send)
+        self._lost_id, self._held = request["id"], deliver
+        return deliver() if lost == "reply" else None
+
+
+@pytest.fixture
+def key(request):
+    return request.node.name.encode()
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_a_put_whose_reply_is_lost_does_not_overwrite_a_later_write(world, key, keyspace):
+    faulty = Faulty(world, keyspace)
+    faulty.lose_reply(meanwhile={"op": "put", "key": key, "value": b"later"})
+    reply = faulty.client.put(key, "mine", ttl_ms=60_000)
+    assert faulty.other.get(key).value == b"later"
+    assert 0 < reply.rev < faulty.other.get(key).rev
+
+
+@pytest.mark.parametrize("write", ["put", "delete"])
+def test_a_delayed_first_copy_has_no_effect(world, key, write):
+    faulty = Faulty(world, "keys")
+    faulty.hold_request()
+    faulty.client.put(key, "first") if write == "put" else faulty.client.delete(key)
+    faulty.client.put(key, "second")
+    faulty.release()
+    assert faulty.other.get(key).value == b"second"
+
+
+def test_a_cas_does_not_conflict_with_its_own_first_attempt(world, key):
+    faulty = Faulty(world, "keys")
+    faulty.lose_reply()
+    reply = faulty.client.cas(key, "mine", rev=0, ttl_ms=60_000)
+    with pytest.raises(Conflict) as conflict:
+        faulty.client.cas(key, None, rev=0)
+    assert (type(conflict.value), conflict.value.details) == (Conflict, {"rev": reply.rev})
+    faulty.client.cas(key, "next", rev=reply.rev, keep_ttl=True)
+    assert 50_000 < faulty.other.get(key, with_ttl=True).ttl_ms < 60_000
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_a_refused_creation_cannot_arrive_later(world, key, keyspace):
+    faulty = Faulty(world, keyspace)
+    faulty.hold_request(meanwhile={"op": "put", "key": key, "value": b"other"})
+    with pytest.raises(Conflict):
+        faulty.client.cas(key, "mine", rev=0)
+    faulty.other.delete(key)
+    faulty.release()
+    assert not faulty.other.exists(key)
+
+
+def test_the_callers_id_is_never_retired(world, key):
+    faulty = Faulty(world, "keys")
+    faulty.hold_request(meanwhile={"op": "put", "key": key, "value": b"other"})
+    with pytest.raises(RequestTimeout):
+        faulty.client.txn(expect={key: 0}, put={key: "mine"}, id="mine")
+    assert not faulty.client.txn(put={key: "mine"}, id="mine").replayed
+
+
+def test_increments_and_updates_count_once(world, key):
+    faulty = Faulty(world, "typed")
+    faulty.lose_reply()
+    assert faulty.client.incr(key + b"n", 5) == 5
+    faulty.lose_reply(meanwhile={"op": "update", "key": key, "remove": [b"a"]})
+    assert faulty.client.add(key, "a", "b").added == 2
+    assert faulty.other.members(key) == {b"b"}
+
+
+def test_a_repeated_transaction_returns_the_values_from_before_its_writes(world, key):
+    faulty = Faulty(world, "tags")
+    faulty.other.put(key, "job")
+    faulty.lose_reply()
+    reply = faulty.client.txn(get=[key], delete=[key])
+    assert (reply.reads[0].value, reply.replayed, faulty.other.exists(key)) == (b"job", False, False)
+    with pytest.raises(TxnConflict) as conflict:
+        faulty.client.txn(expect={key: 1}, get=[key], put={key: "new"})
+    assert conflict.value.current[key].rev == 0
+
+
+def test_transact_and_modify_apply_once_and_return_their_result(world, key):
+    faulty = Faulty(world, "keys")
+
+    def append(t):
+        t.put(key, (t.get(key) or b"") + b"t")
+        return "done"
+
+    faulty.lose_reply()
+    assert faulty.client.transact(append) == "done"
+    faulty.lose_reply()
+    faulty.client.modify(key, lambda values: values[0] + b"m")
+    assert faulty.other.get(key).value == b"tm"
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+def test_a_delayed_touch_does_not_undo_a_later_one(world, key, is_set):
+    faulty = Faulty(world, "typed")
+    rev = (faulty.other.add(key, "a") if is_set else faulty.other.put(key, "a")).rev
+    assert not faulty.client.touch(key + b"missing", 1000)
+    assert faulty.client.touch(key, 90_000)
+    before = faulty.other.get(key, any_type=True)
+    assert before.rev == rev
+    faulty.hold_request()
+    assert faulty.client.touch(key, 30_000)
+    assert faulty.client.touch(key, 600_000)
+    faulty.release()
+    after = faulty.other.get(key, any_type=True, with_ttl=True)
+    assert after.typed_value == before.typed_value
+    assert after.ttl_ms > 500_000
+
+
+def test_no_operation_overtakes_one_that_is_being_repeated(world, key):
+    faulty = Faulty(world, "keys")
+    faulty.hold_request()
+    with faulty.client.pipeline() as pipeline:
+        pipeline.put(key, "first")
+        between = pipeline.get(key)
+        pipeline.put(key, "second")
+    assert (between.result().value, faulty.other.get(key).value) == (b"first", b"second")
+
+
+def test_ap_writes_are_never_repeated(world, key):
+    faulty = Faulty(world, "typed-ap")
+    assert faulty.client.incr(key) == 1
+    faulty.requests.clear()
+    faulty.lose_reply()
+    with pytest.raises(RequestTimeout):
+        faulty.client.incr(key)
+    assert [request.get("once") for request in faulty.requests if request["op"] == "incr"] == [None]
+    assert faulty.other.get(key).value == b"2"
+    assert Faulty(world, "default").client.put(key, "value").ctx
+    assert Faulty(world, "default").client.touch(key, 1000)
+
+
+def test_errors_name_the_call_that_was_made(world, key):
+    client = Faulty(world, "keys").client
+    with pytest.raises(Unsupported, match="put has no w"):
+        client.put(key, "value", w=2)
+    with pytest.raises(Unsupported, match="cas is not served"):
+        client.cas(key, "value", rev=0, keyspace="default")
+    client.put(key, "text", receipt=True)
+    with pytest.raises(BadRequest):
+        client.incr(key)
+
+
+def test_retire_needs_an_id(world):
+    replies, request = [], {"op": "txn", "ks": "keys", "get": [b"k"], "retire": True}
+    client = world.open_plain_client("n1")
+    world.timeline.run(1)
+    client.ask(request, replies.append, patience=1)
+    world.timeline.run(1)
+    assert "retire needs once" in replies[0]["error"]["message"]
+
+
+@pytest.mark.asyncio
+@pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "tags", "typed": True}})
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
+async def test_no_call_fails_through_a_silent_power_failure(kvbus_cluster, victim):
+    url, end = f"{kvbus_cluster.url(keyspace='shop')}&retry_writes=true&deadline_ms=10000", kvbus_cluster.now() + 8
+
+    async def add_one(t):
+        t.put("{a}total", str(int(await t.get("{a}total") or 0) + 1))
+
+    async def repeat(call):
+        count = 0
+        async with AsyncClient.from_url(url) as client:
+            while kvbus_cluster.now() < end:
+                count += 1
+                await call(client, str(count))
+                await asyncio.sleep(0.1)
+        return count
+
+    async def read(client, name):
+        return [entry async for entry in client.scan("{a}")], await client.get(name)
+
+    async def lock(client, name):
+        async with client.lock(name + "lock", ttl_ms=30_000, timeout_ms=10_000):
+            pass
+
+    calls = [
+        lambda client, name: client.incr("count"),
+        lambda client, name: client.transact(add_one),
+        lambda client, name: client.transact(add_one),
+        lambda client, name: client.modify("log", lambda values: b"".join(values) + b"."),
+        lambda client, name: client.put_many({name + part: "value" for part in "xyz"}, raise_on_error=True),
+        lambda client, name: client.cas(name + "new", "value", rev=0),
+        lambda client, name: client.add(name + "set", "member"),
+        lambda client, name: client.touch("log", 600_000),
+        lambda client, name: client.delete(name + "x"),
+        read,
+        lock,
+    ]
+    asyncio.get_running_loop().call_later(1, kvbus_cluster.world.lose_power, victim)
+    counts = await asyncio.gather(*map(repeat, calls))
+    with Client.from_url(url) as client:
+        assert int(client.get("count").value) == counts[0]
+        assert int(client.get("{a}total").value) == counts[1] + counts[2]
+        assert len(client.get("log").value) == counts[3]
+
+
+@pytest.mark.parametrize(
+    ("query", "options"),
+    [
+        ("", {}),
+        ("?retry_writes=True&routing=direct", {"retry_writes": True, "routing": "direct"}),
+        ("?deadline_ms=10000&retry_writes=0", {"deadline_ms": 10_000, "retry_writes": False}),
+    ],
+)
+def test_a_url_carries_options(query, options):
+    assert split_options(f"kvbus://db/shop{query}") == ("kvbus://db/shop", options)
+    assert parse_url(f"kvbus://db/shop{query}").keyspace == "shop"
+
+
+@pytest.mark.parametrize(
+    "query",
+    ["?", "?retry_writes", "?retry_writes=yes", "?deadline_ms=0", "?deadline_ms=5s", "?deadline_ms=1&deadline_ms=2"],
+)
+def test_a_bad_option_is_refused(query):
+    with pytest.raises(ConfigError, match=r"option|twice"):
+        Client.from_url(f"kvbus://127.0.0.1/shop{query}")
