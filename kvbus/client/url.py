@@ -79,7 +79,7 @@ def split_options(url: str) -> tuple[str, dict[str, Any]]:
         elif name == "deadline_ms" and re.fullmatch("[0-9]{1,9}", text) and 0 < int(text) <= MAX_DEADLINE_MS:
             options[name] = int(text)
         else:
-            raise ConfigError(f"{url!r} has an unknown or invalid option; the options are {_OPTIONS}")
+            raise ConfigError(f"{url!r} has an unknown or invalid option; {_EXAMPLE}, and add any of {_OPTIONS}")
     return location, options
 
 

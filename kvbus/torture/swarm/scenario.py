@@ -32,12 +32,12 @@ from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
-from kvbus.torture.swarm.retried_writes import RetriedWrites
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching
 from kvbus.torture.swarm.typed import TYPED_RATE_SHARE, Typed
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
+from kvbus.torture.workloads.retried_writes import RetriedWrites
 from kvbus.torture.workloads.script import Runner
 from kvbus.torture.workloads.watcher import Watcher
 

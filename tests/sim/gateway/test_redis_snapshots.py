@@ -121,7 +121,7 @@ def test_watch_names_no_key_that_a_reservation_or_a_fence_deletes(cluster, gatew
         False,
         True,
     ]
-    assert gateway.loop.run_until_complete(own._fence(b"k", b"id", own.deadline())) == "fenced"
+    assert not gateway.loop.run_until_complete(own._retire_id(b"k", b"id", 1000)).replayed
     redis("SET k v")
     node.ask({**watch, "position": replies[0]["position"]}, replies.append, patience=5.0)
     cluster.sleep(0.5)

@@ -39,9 +39,10 @@ async def retry_each(
     return outcomes
 
 
-def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> Awaitable[T]:
+async def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
     """Send a single request until it has a final outcome, and raise its error."""
-    return perform(failover.repeat(send, Schedule(clock.monotonic, deadline, is_repeatable=is_repeatable)))
+    result: T = await perform(failover.repeat(send, Schedule(clock.monotonic, deadline, is_repeatable=is_repeatable)))
+    return result
 
 
 async def perform(steps: Steps[Awaitable[object], T | ClientError]) -> T:
