@@ -125,7 +125,7 @@ def commit(
 
 def _attempts(send: Callable[[int], Attempt], schedule: Schedule) -> Steps[Attempt, list[Any]]:
     outcomes = [(yield send(schedule.timeout_ms()))]
-    while schedule.should_retry(outcomes[-1]) and (pause := schedule.next_pause(outcomes[-1:])):
+    while schedule.should_retry(outcomes[-1]) and (pause := schedule.next_pause([combined(*outcomes)])):
         yield pause
         outcomes.append((yield send(schedule.timeout_ms())))
     return outcomes
