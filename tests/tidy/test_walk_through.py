@@ -1,0 +1,61 @@
+"""The steps of "Adding an operation" in CONTRIBUTING.md work on a copy of the source."""
+
+import re
+import shutil
+import subprocess
+import sys
+from textwrap import dedent
+
+from tests.tidy.tree import CHECKOUT, SHIPPED, sources
+
+TEXT = (CHECKOUT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Adding an operation")[1].split("\n## ")[0]
+PROGRAM = """
+import asyncio
+from kvbus.core.keyspace import Keyspace
+from kvbus.testing.harness.simulated import SimulatedCluster
+
+async def read():
+    async with cluster.async_client() as client:
+        return await asyncio.gather(client.strlen("word"), client.strlen("word", stale=True), client.strlen("none"))
+
+cluster = SimulatedCluster(3, {"default": Keyspace(name="default", mode="cp", n=3, r=2, w=2)})
+cluster.client().put("word", "hello")
+cluster.wait_converged()
+with cluster.client().pipeline() as pipeline:
+    ticket = pipeline.strlen("word")
+print([cluster.client(name).strlen("word") for name in cluster.names], ticket.result(), asyncio.run(read()))
+"""
+
+
+def replace(path, pattern, new):
+    """Replace the only match of ``pattern``. ``new`` receives the matched text."""
+    text, count = re.subn(pattern, lambda match: new(match[0]), path.read_text(encoding="utf-8"), flags=re.MULTILINE)
+    assert count == 1, f"{path.name} has {count} matches of {pattern}; update CONTRIBUTING.md"
+    path.write_text(text, encoding="utf-8")
+
+
+def side(hunk, sign):
+    return "".join(line[1:] for line in hunk.splitlines(keepends=True) if line[0] in (" ", sign))
+
+
+def test_the_steps_add_a_working_operation(tmp_path):
+    for package in ("kvbus", "modes/kvbus_modes"):
+        shutil.copytree(CHECKOUT / package, tmp_path / package.rpartition("/")[2])
+    blocks = re.findall(r"(?ms)^\d\. [^\n]*?`(?:modes/)?(\S+\.py)`[^\n]*\n\n +```\w+\n(.*?)^ +```", TEXT)
+    (table, entry), (calls, diff), (requests, function) = ((tmp_path / path, dedent(code)) for path, code in blocks)
+    replace(table, r"^OPERATIONS: .*\{\n", lambda start: start + entry)
+    for hunk in re.split(r"@@.*\n", diff):
+        replace(calls, f"^{re.escape(side(hunk, '-'))}", lambda _, hunk=hunk: side(hunk, "+"))
+    replace(requests, r"\Z", lambda _: function)
+    for path, body in re.findall(r"\| `(\S+\.py)` \| `(.*)` \|", TEXT):
+        method = f"    def strlen(self, key, **options):\n        {body}\n\n"
+        replace(tmp_path / path, r"^    def members\(", lambda line, method=method: method + line)
+    run = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert run.stdout == "[5, 5, 5] 5 [5, 5, 0]\n", run.stderr
+
+
+def test_the_files_and_names_exist():
+    prose = re.sub(r"(?s)```.*?```", "", TEXT)
+    assert [path for path in re.findall(r"`(\S+/\S+)`", prose) if not (CHECKOUT / path).exists()] == []
+    words = {word for source in sources(*SHIPPED) for word in re.findall(r"\w+", source.text)}
+    assert {word for name in re.findall(r"`([\w.]+)`", prose) for word in name.split(".")} - words <= {"strlen"}
