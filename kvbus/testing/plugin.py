@@ -18,36 +18,50 @@ import re
 import shlex
 import sys
 import warnings
-from argparse import ArgumentTypeError
+from argparse import Action, ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from importlib import import_module
 from importlib.util import find_spec
 from os.path import relpath
+from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import pytest
+
+from kvbus.testing import time_functions
 
 if TYPE_CHECKING:
     from kvbus.config.data_centres import Sites
     from kvbus.core.keyspace import Keyspace
+    from kvbus.testing.harness.application import ApplicationClocks, Start
     from kvbus.testing.harness.cluster import Cluster
     from kvbus.testing.harness.simulated import SimulatedCluster
 
 MODES = ("real", "sim")
-_CLOCKS = ("virtual", "loop", "real")
+_CLOCKS = ("today", "virtual", "loop", "real")
+_APPLICATION_CLOCKS = ("today", "virtual")
+"""With these settings, the application's clocks and randomness follow the simulation."""
 _DEFAULT_NODES = 3
 _MAX_NODES = 100
 _REPLICAS = 3
+_LISTED_THREADS = 5
 _KNOWN = ("nodes", "mode", "keyspaces", "seed", "secure", "delay_ms", "time_limit_s", "clocks")
 _USAGE = f"write {'=…, '.join(_KNOWN)}=…"
+_CANNOT_REPEAT = (
+    "--kvbus-seeds cannot repeat a unittest or Django TestCase, a test that gets its cluster from getfixturevalue, or "
+    "a test under --kvbus-mode real. Write a test function with the fixture as its argument, set seed in the kvbus "
+    "marker, or run pytest once for each seed with --kvbus-mode sim --kvbus-seed N."
+)
 _FIXTURES = frozenset({"kvbus_cluster", "kvbus_cluster_factory"})
 _SEED_FIXTURE = "_kvbus_seed"
 _TEST = pytest.StashKey["_RunningTest"]()
 """The current test. It is missing if another plug-in runs the tests without ``pytest_runtest_protocol``."""
-_USERS = pytest.StashKey["WeakKeyDictionary[Cluster, dict[pytest.Item, None]]"]()
-"""The tests that have used each simulated cluster, in order."""
+_USERS = pytest.StashKey["WeakKeyDictionary[Cluster, dict[pytest.Item, list[Start]]]"]()
+"""The tests that have used each simulated cluster, in order, with the starts of their clocks."""
+_UNPINNED = pytest.StashKey["WeakSet[Cluster]"]()
+"""The simulated clusters that take their seed from the command line."""
+_SESSION_CLOCKS = pytest.StashKey["ApplicationClocks"]()
 _LACKS_TIME_MACHINE = pytest.StashKey[bool]()
 
 
@@ -67,9 +81,35 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--kvbus-clocks",
         choices=_CLOCKS,
-        default=_CLOCKS[0],
-        help="the clocks that show virtual time: all (virtual), the event loop's (loop) or none (real)",
+        default="virtual",
+        action=_StoreClocks,
+        help="the clocks that show virtual time: all, from the real date (today, the default) or from a fixed "
+        "date (virtual); the event loop's (loop); or none (real)",
     )
+    group.addoption(
+        "--kvbus-start", type=_starts, metavar="START", help="the start of the clocks, as a failed test prints it"
+    )
+
+
+class _StoreClocks(Action):
+    """Notes that ``--kvbus-clocks`` was given. An omitted option means ``today``, but it still reads as ``virtual``."""
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: object, option_string: str | None = None
+    ) -> None:
+        namespace.kvbus_clocks, namespace.kvbus_clocks_given = values, True
+
+
+def _clocks_option(config: pytest.Config) -> str:
+    clocks = str(config.getoption("--kvbus-clocks"))
+    return "today" if clocks == "virtual" and not config.getoption("kvbus_clocks_given", False) else clocks
+
+
+def _starts(text: str) -> list[Start]:
+    matches = [re.fullmatch(r"(\d{1,11}(?:\.\d+)?)/(\d{1,11}(?:\.\d+)?)", part) for part in text.split(",")]
+    if not all(matches):
+        raise ArgumentTypeError("write time.time() and time.monotonic() at the start of a test, as in 1800000000/42.5")
+    return [(float(match[1]), float(match[2])) for match in matches if match]
 
 
 def _seeds(text: str) -> list[int]:
@@ -83,14 +123,38 @@ def _seeds(text: str) -> list[int]:
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Replace the clock functions before a ``conftest.py`` or pytest-django imports the application."""
+    _prepare_clocks(early_config, early_config.known_args_namespace)
+
+
+def _prepare_clocks(config: pytest.Config, options: Namespace) -> None:
+    if options.kvbus_clocks in _APPLICATION_CLOCKS:
+        time_functions.install()
+    if options.kvbus_start:
+        _clocks(config, options.kvbus_start)
+
+
+def _clocks(config: pytest.Config, starts: Sequence[Start] = ()) -> ApplicationClocks:
+    if _SESSION_CLOCKS not in config.stash:
+        from kvbus.testing.harness.application import ApplicationClocks
+
+        config.stash[_SESSION_CLOCKS] = ApplicationClocks(starts)
+        config.add_cleanup(config.stash[_SESSION_CLOCKS].close)
+    return config.stash[_SESSION_CLOCKS]
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Register the ``kvbus`` marker, and choose the default mode before a ``conftest.py`` reads it."""
     config.option.kvbus_mode = config.option.kvbus_mode or ("sim" if config.option.kvbus_seeds else "real")
-    config.stash[_USERS] = WeakKeyDictionary()
+    config.stash[_USERS], config.stash[_UNPINNED] = WeakKeyDictionary(), WeakSet()
+    _prepare_clocks(config, config.option)
+    config.add_cleanup(time_functions.uninstall)
     config.addinivalue_line(
         "markers",
         "kvbus(nodes=3, mode='real', keyspaces={...}, seed=0, secure=False, delay_ms=0, time_limit_s=600, "
-        "clocks='virtual'): configure kvbus_cluster",
+        "clocks='today'): configure kvbus_cluster",
     )
 
 
@@ -156,8 +220,8 @@ def _marker(node: pytest.Item) -> pytest.Mark:
 
 def _with_options(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> dict[str, Any]:
     """Complete a cluster's settings from the command line. ``swept`` is the current seed of ``--kvbus-seeds``."""
-    options = {name: config.getoption(f"--kvbus-{name}") for name in ("nodes", "mode", "seed", "clocks")}
-    return {**options, **({} if swept is None else {"seed": swept}), **settings}
+    options = {name: config.getoption(f"--kvbus-{name}") for name in ("nodes", "mode", "seed")}
+    return {**options, "clocks": _clocks_option(config), **({} if swept is None else {"seed": swept}), **settings}
 
 
 def _start(config: pytest.Config, swept: int | None, given: Mapping[str, object]) -> Cluster:
@@ -177,7 +241,7 @@ def _start(config: pytest.Config, swept: int | None, given: Mapping[str, object]
     limit = settings.get("time_limit_s")
     if limit is not None and not (isinstance(limit, int | float) and limit > 0):
         raise pytest.UsageError(f"time_limit_s must be a positive number of seconds, not {limit!r}")
-    if mode == "sim" and clocks == "virtual" and find_spec("time_machine") is None:
+    if mode == "sim" and clocks in _APPLICATION_CLOCKS and find_spec("time_machine") is None:
         config.stash[_LACKS_TIME_MACHINE] = True
     if mode == "real" and test is not None:
         test.release()
@@ -186,6 +250,8 @@ def _start(config: pytest.Config, swept: int | None, given: Mapping[str, object]
         if mode == "sim"
         else _real(nodes, keyspaces, seed, delay_ms, secure)
     )
+    if mode == "sim" and "seed" not in given:
+        config.stash[_UNPINNED].add(cluster)
     if test is not None:
         test.started.append(cluster)
         test.follow_cluster()
@@ -198,7 +264,9 @@ class _RunningTest:
     def __init__(self, item: pytest.Item) -> None:
         self.item = item
         self.started: list[Cluster] = []
-        self.seed: int | None = None
+        self.starts: list[Start] = []
+        self.is_prepared = self._has_started_clocks = self._has_virtual_clocks = False
+        self._seed: int | None = None
         self._followed: SimulatedCluster | None = None
         self._following, self._randomness = ExitStack(), ExitStack()
 
@@ -216,34 +284,63 @@ class _RunningTest:
         simulated = _simulated_clusters_of(self.item)
         return simulated[-1] if simulated and simulated == self.clusters() else None
 
-    def seed_randomness(self, seed: int) -> None:
+    def prepare(self, seed: int, clocks: str) -> None:
+        """Seed the test and stop its clocks before its cluster starts, so that its other fixtures repeat too."""
+        self._seed_randomness(seed, clocks)
+        if clocks == "today":
+            self._start_clocks(0.0)
+
+    def _start_clocks(self, earliest_wall: float) -> None:
+        if not self._has_started_clocks:
+            self.starts.append(_clocks(self.item.config).begin(earliest_wall))
+            self._has_started_clocks = self._has_virtual_clocks = True
+
+    def _end_clocks(self) -> None:
+        if self._has_virtual_clocks:
+            _clocks(self.item.config).end()
+        self._has_started_clocks = self._has_virtual_clocks = False
+
+    def _seed_randomness(self, seed: int, clocks: str) -> None:
         from kvbus.testing.harness.application import seeded_randomness
 
+        self.is_prepared, self._seed, marker = True, seed, _marker(self.item).kwargs
+        # The option --kvbus-clocks does not take the seeded randomness from a test whose marker asks for one run.
+        if clocks not in _APPLICATION_CLOCKS and ("clocks" in marker or "seed" not in marker):
+            return
+        # pytest-randomly would seed random again before the call.
+        if getattr(options := self.item.config.option, "randomly_reset_seed", False):
+            self._randomness.enter_context(pytest.MonkeyPatch.context()).setattr(options, "randomly_reset_seed", False)
         # A seed gives the same run under --kvbus-seed and under --kvbus-seeds, which adds it to the name.
         label = f"seed{_swept_seed(self.item)}"
         name = re.sub(rf"\[{label}\]|(?<=[\[-]){label}-|-{label}(?=\])", "", self.item.nodeid.partition("::")[2])
         self._randomness.enter_context(seeded_randomness(f"{seed} {name}"))
-        self.seed = seed
 
     def follow_cluster(self) -> None:
         """Use the seed and the time of the leading cluster, and record its timeline."""
         previous, cluster = self._followed, self.leading_cluster()
+        if cluster is None and previous is None and self.clusters():
+            self._end_clocks()
         if cluster is None or cluster is previous:
             return
-        from kvbus.testing.harness.application import virtual_clocks
-
+        clock = cluster.virtual_time
         # A cluster that replaces a closed one repeats its run, as Hypothesis expects of an example.
         replaces_closed = previous is not None and previous.virtual_time.is_closed
-        if replaces_closed or (previous is None and cluster.seed != self.seed):
-            self.seed_randomness(cluster.seed)
+        if replaces_closed or (previous is None and cluster.seed != self._seed):
+            self._seed_randomness(cluster.seed, clock.clocks)
         self._followed = cluster
         self._following.close()
         self._following.enter_context(cluster.journal.recording())
-        if cluster.virtual_time.clocks == "virtual":
-            self._following.enter_context(virtual_clocks(cluster.virtual_time))
+        if clock.clocks == "today":
+            self._start_clocks(clock.latest_wall)
+        if clock.clocks in _APPLICATION_CLOCKS:
+            self._has_virtual_clocks = True
+            _clocks(self.item.config).follow(clock)
+        else:
+            self._end_clocks()
 
     def release(self) -> None:
         """Restore the clocks and the randomness."""
+        self._end_clocks()
         self._following.close()
         self._randomness.close()
 
@@ -257,8 +354,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
         needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
         if needs_cluster or "kvbus.testing.harness" in sys.modules:
-            # The import saves the functions of the module time, so it must precede a fixture that replaces them.
-            import_module("kvbus.testing.harness.application")
             from kvbus.testing.harness.virtual_time import offer_to_loops
 
             stack.enter_context(offer_to_loops(lambda: getattr(test.leading_cluster(), "virtual_time", None)))
@@ -270,20 +365,26 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest) -> None:
     """Seed a test before its first own fixture. Fixtures of a wider scope do not run again for each test."""
     test = request.config.stash.get(_TEST, None)
-    if test is None or test.seed is not None or fixturedef.scope != "function":
+    if test is None or test.is_prepared or fixturedef.scope != "function":
         return
     settings = _with_options(request.config, _swept_seed(test.item), _marker(test.item).kwargs)
     if "kvbus_cluster" in request.fixturenames and settings["mode"] == "sim":
-        test.seed_randomness(settings["seed"])
+        test.prepare(settings["seed"], settings["clocks"])
     else:
         test.follow_cluster()
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_call(item: pytest.Item) -> None:
-    """Seed a test that has only fixtures of a wider scope."""
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    """Seed a test that has only fixtures of a wider scope, and fail a test that has missed requested seeds."""
     if _TEST in item.config.stash:
         item.config.stash[_TEST].follow_cluster()
+    yield
+    seeds, marker = item.config.getoption("--kvbus-seeds"), _marker(item).kwargs
+    if seeds and _swept_seed(item) is None and "seed" not in marker and marker.get("mode") != "real":
+        for cluster in _simulated_clusters_of(item):
+            if cluster in item.config.stash[_UNPINNED] and seeds != [cluster.seed]:
+                pytest.fail(f"this test ran only with seed {cluster.seed}. {_CANNOT_REPEAT}", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -301,13 +402,21 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     clusters, users = _simulated_clusters_of(item), item.config.stash[_USERS]
     for cluster in clusters:
-        users.setdefault(cluster, {})[item] = None
+        users.setdefault(cluster, {})[item] = item.config.stash[_TEST].starts
+    if clusters and report.when == "call":
+        clocks = item.config.stash.get(_SESSION_CLOCKS, None)
+        # pytest-xdist sends the attributes of a report to the process that writes the summary.
+        vars(report).update(
+            kvbus_has_faulted_call=any(each.journal.has_faulted_call for each in clusters),
+            kvbus_overtaken_threads=sorted(clocks.overtaken_threads) if clocks else [],
+        )
     if report.failed and clusters:
-        if timeline := clusters[-1].journal.render():
+        if timeline := clusters[-1].journal.render(get_terminal_size().columns):
             report.sections.append(("kvbus timeline", timeline))
         # The run of a shared cluster depends on all tests that have used it.
-        tests = list(dict.fromkeys(test for cluster in clusters for test in users[cluster] if test is not item))
-        report.sections.append(("kvbus_cluster", f"repeat with: {_repeat_command([*tests, item], clusters[0].seed)}"))
+        tests = {test: starts for cluster in clusters for test, starts in users[cluster].items()}
+        tests[item] = tests.pop(item)
+        report.sections.append(("kvbus_cluster", f"repeat with: {_repeat_command(tests, clusters[0].seed)}"))
     return report
 
 
@@ -320,20 +429,37 @@ def _swept_seed(item: pytest.Item) -> int | None:
     return cast("Any", item).callspec.params.get(_SEED_FIXTURE) if hasattr(item, "callspec") else None
 
 
-def _repeat_command(tests: Sequence[pytest.Item], seed: int) -> str:
-    config = tests[-1].config
+def _repeat_command(tests: Mapping[pytest.Item, Sequence[Start]], seed: int) -> str:
+    config = next(iter(tests)).config
     # The id of a test contains its seed only under --kvbus-seeds.
     swept = next((each for each in map(_swept_seed, tests) if each is not None), None)
     options = f"--kvbus-seed {seed}" if swept is None else f"--kvbus-seeds {swept}"
-    for option, default in (("--kvbus-nodes", _DEFAULT_NODES), ("--kvbus-clocks", _CLOCKS[0])):
-        if (value := config.getoption(option)) != default:
-            options += f" {option} {value}"
+    if (nodes := config.getoption("--kvbus-nodes")) != _DEFAULT_NODES:
+        options += f" --kvbus-nodes {nodes}"
+    if (clocks := _clocks_option(config)) != "today":
+        options += f" --kvbus-clocks {clocks}"
+    if starts := [f"{wall:.3f}/{monotonic:.3f}" for each in tests.values() for wall, monotonic in each]:
+        options += f" --kvbus-start {','.join(starts)}"
+    # pytest-randomly shuffles the tests, and seeds other libraries, such as Faker.
+    if isinstance(shuffle_seed := config.getoption("randomly_seed", None), int):
+        options += f" --randomly-seed {shuffle_seed}{' --randomly-dont-reorganize' if len(tests) > 1 else ''}"
     ids = [f"{relpath(test.path, config.invocation_params.dir)}::{test.nodeid.partition('::')[2]}" for test in tests]
     return f"pytest {shlex.join(ids)} --kvbus-mode sim {options}"
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    """Report a missing package. A warning would fail the suites that treat warnings as errors."""
+    """Report what the simulated tests did not cover. A warning would fail the suites that treat warnings as errors."""
+    reports = (each for group in terminalreporter.stats.values() for each in group)
+    runs = {each.nodeid: each for each in reports if hasattr(each, "kvbus_has_faulted_call")}.values()
+    if runs:
+        faulted = sum(each.kvbus_has_faulted_call for each in runs)
+        terminalreporter.write_line(f"kvbus: {faulted} of {len(runs)} simulated runs had a fault during a call")
+    if threads := sorted({name for each in runs for name in each.kvbus_overtaken_threads}):
+        terminalreporter.write_line(
+            f"kvbus: threads wait in real time, so virtual time did not wake {', '.join(threads[:_LISTED_THREADS])}; "
+            "use asyncio, as AsyncIOScheduler does, or run pytest with --kvbus-mode real",
+            yellow=True,
+        )
     if _LACKS_TIME_MACHINE in config.stash:
         message = "kvbus: time.time and datetime.now did not follow virtual time; run pip install time-machine"
         terminalreporter.write_line(message, yellow=True)

@@ -1,6 +1,6 @@
 """The clocks and the randomness of the application under test, which follow the simulation.
 
-time-machine moves the wall clock. It leaves the monotonic clocks alone, so this module replaces them in ``time``.
+time-machine moves the wall clock, and :mod:`kvbus.testing.time_functions` provides the monotonic clocks.
 """
 
 from __future__ import annotations
@@ -11,59 +11,24 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Generator
+from collections import deque
+from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
-from inspect import currentframe, isbuiltin
-from time import sleep
+from inspect import currentframe
+from math import ceil
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 from kvbus.sim.clock import WALL_EPOCH_MS
 from kvbus.testing.harness.virtual_time import VirtualTime
+from kvbus.testing.time_functions import REPLACEMENTS, followed, install, is_on_real_time, uninstall
 
-_ON_REAL_TIME = ("asyncio", "hypothesis", "multiprocessing", "subprocess")
-"""These packages time real work, such as an event loop in another thread, and would wait forever on a stopped clock."""
-
-_followed: list[VirtualTime] = []
-
-
-class _Replacement:
-    """A function of the module ``time``. It acts as the original between tests, because a module may have kept it."""
-
-    def __init__(self, name: str, virtual: Callable[..., object]) -> None:
-        self.name, self.real, self._virtual = name, getattr(time, name), virtual
-
-    def __call__(self, *arguments: float) -> object:
-        frame: Any = currentframe()
-        caller = frame.f_back.f_globals.get("__name__", "") if frame.f_back else ""
-        for clock in _followed:
-            if caller.partition(".")[0] not in _ON_REAL_TIME:
-                return self._virtual(clock, *arguments)
-        return self.real(*arguments)
-
-
-def _sleep(clock: VirtualTime, seconds: float) -> None:
-    """Sleep in real time too, because the test may be waiting for a thread or a process."""
-    sleep(seconds)
-    if threading.current_thread() is clock.thread:
-        clock.run(seconds)
-
-
-def _seconds(clock: VirtualTime) -> float:
-    return clock.timeline.now
-
-
-def _nanoseconds(clock: VirtualTime) -> int:
-    return round(clock.timeline.now * 1e9)
-
-
-_REPLACEMENTS = (
-    _Replacement("sleep", _sleep),
-    *(_Replacement(name, _seconds) for name in ("monotonic", "perf_counter")),
-    *(_Replacement(name, _nanoseconds) for name in ("monotonic_ns", "perf_counter_ns")),
-)
+Start = tuple[float, float]
+"""The first readings of the wall clock and the monotonic clock, in seconds."""
+_POLL_SECONDS, _FREE_POLLS = 0.1, 10
+"""A stopped clock begins to tick after it has been read in this many periods of this real length."""
 
 
 @contextmanager
@@ -78,29 +43,191 @@ def seeded_randomness(seed: str) -> Generator[None]:
         yield
 
 
-@contextmanager
-def virtual_clocks(clock: VirtualTime) -> Generator[None]:
-    """Put the process's clocks on virtual time during the block, except for those that the test has set itself."""
-    with ExitStack() as stack:
+class ApplicationClocks:
+    """The process's clocks during the simulated tests of one session. A time that a test sets itself takes precedence.
+
+    The clocks advance with the cluster that they follow. They also advance by the waits that do not run the simulator,
+    because a loop with a deadline would otherwise never end.
+
+    Args:
+        starts: The starts of the tests that are repeated. The clocks show the next one between the tests too, so that
+            they do not go back after an import or a fixture of a wider scope.
+
+    Attributes:
+        overtaken_threads: The names of the threads that were still waiting when virtual time passed their timeout.
+    """
+
+    def __init__(self, starts: Iterable[Start]) -> None:
+        self.overtaken_threads: set[str] = set()
+        self._starts, self._lock = deque(starts), threading.RLock()
+        self._installed, self._following = ExitStack(), ExitStack()
+        self._clock: VirtualTime | None = None
+        self._traveller: Any = None
+        # The two readings at the moment when the followed cluster's time was ``_since``.
+        self._wall = self._monotonic = self._since = 0.0
+        self._latest_monotonic, self._polls, self._polled_at = 0.0, 0, 0.0
+        self._thread = threading.current_thread()
+        self._older_threads: set[threading.Thread] = set()
+        self._timeouts: dict[threading.Thread, float] = {}
+        self.end()
+
+    def begin(self, earliest_wall: float) -> Start:
+        """Stop the clocks at the next start, or else at the real time, and return their readings."""
+        wall = max(REPLACEMENTS["time"].real(), earliest_wall)
+        monotonic = max(REPLACEMENTS["monotonic"].real(), self._latest_monotonic)
+        start = self._starts.popleft() if self._starts else (_round_up(wall), _round_up(monotonic))
+        self._show(*start)
+        return start
+
+    def follow(self, clock: VirtualTime) -> None:
+        """Advance with a cluster from now on. Call :meth:`begin` first, unless the cluster has the fixed date."""
+        timeline, run = clock.timeline, clock.timeline.run
+        if clock.clocks == "virtual":
+            self._show(WALL_EPOCH_MS / 1000, 0.0)
+        else:
+            self._unfollow()
+            self._since = timeline.now
+        self._clock = clock
+        clock.move_loop_origin(self._monotonic - self._since)
+
+        def run_and_show(seconds: float, until: Callable[[], bool] | None = None) -> None:
+            before = timeline.now
+            run(seconds, until)
+            if timeline.now > before:
+                self._polls, now = 0, self._read()
+                self._advance_to(now)
+                self.overtaken_threads |= {each.name for each, end in self._timeouts.copy().items() if end <= now}
+
+        self._following.enter_context(patch.object(timeline, "run", run_and_show))
+        self._advance_to(self._read())
+
+    def end(self) -> None:
+        """Return to real time, unless a further test is to be repeated."""
+        self._unfollow()
+        self._latest_monotonic = max(self._latest_monotonic, self._monotonic)
+        self.overtaken_threads = set()
+        if self._starts:
+            self._show(*self._starts[0])
+        else:
+            self._installed.close()
+
+    def close(self) -> None:
+        """Return to real time for good."""
+        self._starts.clear()
+        self.end()
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep in real time too, because the test may be waiting for a thread or a process."""
+        if self._clock is not None and threading.current_thread() is self._thread:
+            REPLACEMENTS["sleep"].real(seconds)
+            self._clock.run(seconds)
+        else:
+            self._wait(seconds, lambda: bool(REPLACEMENTS["sleep"].real(seconds)))
+
+    def time(self) -> float:
+        """Return the wall clock, in seconds."""
+        self._note_poll()
+        return float(REPLACEMENTS["time"].real())
+
+    def monotonic(self) -> float:
+        """Return the monotonic clock, in seconds."""
+        self._note_poll()
+        return self._read()
+
+    def monotonic_ns(self) -> int:
+        """Return the monotonic clock, in nanoseconds."""
+        return round(self.monotonic() * 1e9)
+
+    def _read(self) -> float:
+        return self._monotonic + self._elapsed()
+
+    def _elapsed(self) -> float:
+        return 0.0 if (clock := self._clock) is None else clock.timeline.now - self._since
+
+    def _advance_to(self, monotonic: float) -> None:
+        with self._lock:
+            step = max(0.0, monotonic - self._read())
+            self._wall, self._monotonic = self._wall + step, self._monotonic + step
+            if self._traveller is not None:
+                self._traveller.move_to(self._wall + self._elapsed())
+
+    def _wait(self, seconds: float, wait: Callable[[], bool]) -> bool:
+        """Call ``wait``, which returns False after ``seconds`` of real time, and let that time pass on the clocks."""
+        thread, end = threading.current_thread(), self._read() + _round_up(seconds)
+        if thread is not self._thread:
+            self._timeouts[thread] = end
+        try:
+            if wait():
+                return True
+        finally:
+            self._timeouts.pop(thread, None)
+        # A thread that an earlier test has left behind must not disturb the run of this test.
+        if thread in self._older_threads:
+            self._note_poll()
+        else:
+            self._polls = 0
+            self._advance_to(end)
+        return False
+
+    def _note_poll(self) -> None:
+        """Let the clocks tick for a loop that spins, or that waits in a way that this class cannot see."""
+        now = REPLACEMENTS["monotonic"].real()
+        if (seconds := now - self._polled_at) >= _POLL_SECONDS:
+            self._polls, self._polled_at = self._polls + 1, now
+            if self._polls > _FREE_POLLS:
+                self._advance_to(self._read() + seconds)
+
+    def _unfollow(self) -> None:
+        with self._lock:
+            elapsed, clock, self._clock = self._elapsed(), self._clock, None
+            self._wall, self._monotonic, self._since = self._wall + elapsed, self._monotonic + elapsed, 0.0
+        if clock is not None:
+            clock.latest_wall = self._wall
+        self._following.close()
+
+    def _show(self, wall: float, monotonic: float) -> None:
+        self._unfollow()
+        self._wall, self._monotonic, self._polls = wall, monotonic, 0
+        self._thread = threading.current_thread()
+        self._older_threads = set(threading.enumerate()) - {self._thread}
+        if self not in followed:
+            self._install(self._installed)
+        self._advance_to(monotonic)
+
+    def _install(self, stack: ExitStack) -> None:
+        install(REPLACEMENTS)
+        stack.callback(uninstall, ["time"])
         if find_spec("time_machine") is not None:
-            _move_wall_clock(stack, clock)
+            import time_machine
+
+            if not time_machine.escape_hatch.is_travelling() and time.time is REPLACEMENTS["time"]:
+                traveller = stack.enter_context(time_machine.travel(self._wall, tick=False))
+                stack.enter_context(patch.object(self, "_traveller", traveller))
         if (freezegun := sys.modules.get("freezegun")) is not None:
             _outlast_freezegun(stack, type(freezegun.freeze_time()))
-        _followed.append(clock)
-        _replace_functions()
-        try:
-            yield
-        finally:
-            _followed.clear()
-            for each in _REPLACEMENTS:
-                if getattr(time, each.name) is each:
-                    setattr(time, each.name, each.real)
+        wait = threading.Condition.wait
+
+        def wait_and_advance(condition: threading.Condition, timeout: float | None = None) -> bool:
+            if timeout is None or not _is_called_by_application():
+                return wait(condition, timeout)
+            return self._wait(timeout, lambda: wait(condition, timeout))
+
+        # Events, queues and semaphores all wait through this method.
+        stack.enter_context(patch.object(threading.Condition, "wait", wait_and_advance))
+        followed.append(self)
+        stack.callback(followed.remove, self)
 
 
-def _replace_functions() -> None:
-    for each in _REPLACEMENTS:
-        if getattr(time, each.name) is each.real:
-            setattr(time, each.name, each)
+def _round_up(seconds: float) -> float:
+    """Round up to whole milliseconds."""
+    return ceil(seconds * 1000) / 1000
+
+
+def _is_called_by_application() -> bool:
+    frame, module = currentframe(), __name__
+    while frame is not None and module in (__name__, "threading", "queue", "concurrent.futures._base"):
+        module, frame = frame.f_globals.get("__name__", ""), frame.f_back
+    return not is_on_real_time(module)
 
 
 def _outlast_freezegun(stack: ExitStack, freezer: Any) -> None:
@@ -109,24 +236,6 @@ def _outlast_freezegun(stack: ExitStack, freezer: Any) -> None:
 
     def stop_and_replace(instance: object) -> None:
         stop(instance)
-        _replace_functions()
+        install(REPLACEMENTS)
 
     stack.enter_context(patch.object(freezer, "stop", stop_and_replace))
-
-
-def _move_wall_clock(stack: ExitStack, clock: VirtualTime) -> None:
-    import time_machine
-
-    timeline, run = clock.timeline, clock.timeline.run
-    if time_machine.escape_hatch.is_travelling() or not isbuiltin(time.time):
-        return
-    traveller = stack.enter_context(time_machine.travel(WALL_EPOCH_MS // 1000, tick=False))
-    traveller.shift(shown := timeline.now)
-
-    def run_and_shift(seconds: float, until: Callable[[], bool] | None = None) -> None:
-        nonlocal shown
-        run(seconds, until)
-        traveller.shift(timeline.now - shown)
-        shown = timeline.now
-
-    stack.enter_context(patch.object(timeline, "run", run_and_shift))

@@ -74,7 +74,7 @@ class SimulatedCluster(Cluster):
         size = nodes if isinstance(nodes, int) else len(nodes.dcs)
         delay = delay_ms / 2000
         self.world = World(size, seed=seed, keyspaces=keyspaces, grows=True, sites=sites, site_delay=delay)
-        self.journal = Journal(self.now)
+        self.journal = Journal(self.now, self._has_fault)
         self.virtual_time = VirtualTime(self.world.timeline, seed, time_limit_s, clocks, self.journal)
         super().__init__(self.world.names)
         self._lock, self._traffic = self.virtual_time.lock, Traffic(self.journal)
@@ -258,6 +258,10 @@ class SimulatedCluster(Cluster):
 
         step()
         return Fault(stop)
+
+    def _has_fault(self) -> bool:
+        processes = [self.world.processes[name] for name in self.names]
+        return bool(self._link_faults) or any(each.is_hung or not each.is_up for each in processes)
 
     def _note_event(self, name: str, event: str) -> None:
         if name != "network":

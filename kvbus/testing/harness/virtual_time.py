@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
-from math import inf
+from math import inf, ulp
 from random import Random
 from stat import S_ISSOCK
 from time import monotonic
@@ -57,12 +57,24 @@ class VirtualTime:
     """The clock of one simulated cluster, for event loops in the thread that has created the cluster.
 
     ``clocks`` is the setting of the ``kvbus`` marker. A thread must hold ``lock`` while it uses the simulator.
+
+    Attributes:
+        loop_origin: The time of an event loop at the start of the simulation.
+        latest_wall: The application's wall clock at the end of the last test that has used this cluster.
     """
 
     def __init__(self, timeline: Timeline, seed: int, limit_seconds: float, clocks: str, journal: Journal) -> None:
         self.timeline, self.rng, self.limit_seconds = timeline, Random(seed), limit_seconds
         self.clocks, self.journal, self.is_closed = clocks, journal, False
         self.thread, self.lock = threading.current_thread(), threading.RLock()
+        self.loop_origin = self.latest_wall = 0.0
+
+    def move_loop_origin(self, origin: float) -> None:
+        """Set ``loop_origin``. The timers of the event loops keep their remaining time."""
+        for loop in _attached.values():
+            if loop.clock is self:
+                loop.shift_timers(origin - self.loop_origin)
+        self.loop_origin = origin
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
         """Call :meth:`Timeline.run` from any thread.
@@ -205,7 +217,7 @@ class _VirtualLoop:
         self._busy_iterations, self._has_callbacks = 0, False
         # The virtual time that the loop has waited in all, and the real time since the last real event.
         self._virtual_seconds = self._silent_seconds = 0.0
-        self._shift_timers(self._timeline.now - loop.time())
+        self.shift_timers(self._time() - loop.time())
         loop.time, loop.call_at, loop.run_in_executor = self._time, self._call_at, self._run_in_executor
         loop.call_soon, loop.call_soon_threadsafe = map(
             self._noting_callbacks, (loop.call_soon, loop.call_soon_threadsafe)
@@ -221,14 +233,14 @@ class _VirtualLoop:
             loop.set_task_factory(None)
         del loop.time, loop.call_at, loop.run_in_executor, loop.call_soon, loop.call_soon_threadsafe
         del self._selector.select
-        self._shift_timers(loop.time() - self._timeline.now)
+        self.shift_timers(loop.time() - self._time())
 
-    def _shift_timers(self, seconds: float) -> None:
+    def shift_timers(self, seconds: float) -> None:
         for timer in self._loop._scheduled:
             timer._when += seconds
 
     def _time(self) -> float:
-        return self._timeline.now
+        return self.clock.loop_origin + self._timeline.now
 
     def _call_at(self, when: float, *arguments: object, **options: object) -> object:
         return self._real_call_at(when + self.clock.rng.random() * _TIE_BREAK_SECONDS, *arguments, **options)
@@ -270,6 +282,8 @@ class _VirtualLoop:
             self._advance(monotonic() - started_at)
             return events
         if timeout is not None:
+            # With a large origin, the loop's time could be rounded to just before the timer.
+            timeout += 2 * ulp(self.clock.loop_origin)
             self._advance(min(timeout, _POLL_SECONDS), until=lambda: self._has_callbacks)
             return self._poll(0)
         # A client that waits for the cluster always has a timer, so only another thread can wake the loop now.

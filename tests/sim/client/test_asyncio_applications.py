@@ -28,13 +28,14 @@ def anyio_backend():
 
 @pytest.mark.asyncio
 async def test_sleep_and_timeouts_use_the_clock_of_the_cluster(kvbus_cluster):
-    started_at = kvbus_cluster.now()
+    started_at, loop_time = kvbus_cluster.now(), asyncio.get_running_loop().time()
     await asyncio.sleep(2)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(3), asyncio.TaskGroup() as group:
             sleeper = group.create_task(asyncio.sleep(3600))
     assert sleeper.cancelled()
-    assert asyncio.get_running_loop().time() == kvbus_cluster.now() == pytest.approx(started_at + 5, abs=1e-5)
+    assert kvbus_cluster.now() == pytest.approx(started_at + 5, abs=1e-5)
+    assert asyncio.get_running_loop().time() == pytest.approx(loop_time + 5, abs=1e-5)
 
 
 @pytest.mark.anyio

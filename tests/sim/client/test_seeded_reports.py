@@ -41,7 +41,7 @@ def test_the_command_repeats_the_timeline_of_a_shared_cluster(pytester, run):
 
         @pytest.fixture
         def user():
-            return uuid4().hex
+            return f"{uuid4().hex[:8]} {time.time()} {time.monotonic()}"
 
         def test_without_a_cluster():
             random.random()
@@ -57,14 +57,138 @@ def test_the_command_repeats_the_timeline_of_a_shared_cluster(pytester, run):
             assert not kvbus_cluster.client().put(user, str(random.random()))
 
         def test_the_clocks_are_real_again():
-            assert time.time() > 1_780_000_000 and "built-in" in repr(time.monotonic)
+            assert time.monotonic() <= time.clock_gettime(time.CLOCK_MONOTONIC) <= time.monotonic()
         """
     )
     result = run("--kvbus-seeds", "3")
     result.assert_outcomes(passed=3, failed=2)
     shared, own = failures(result)
-    assert failures(run(*shared[1], *own[1][:1])) == [shared, own]
-    assert failures(run("-k", "test_own", "--kvbus-mode", "sim", "--kvbus-seed", "3"))[0][0] == own[0]
+    assert failures(run(*shared[1])) == [shared]
+    assert failures(run(*own[1])) == [own]
+    assert failures(run("-k", "test_own", "--kvbus-mode", "sim", "--kvbus-seed", "3", *own[1][-2:]))[0][0] == own[0]
+
+
+def test_clocks_from_imports_and_earlier_tests_are_not_in_the_future_even_in_a_repeated_run(pytester, run):
+    pytester.makeconftest(
+        """
+        from time import monotonic, time
+        import pytest
+
+        ISSUED_AT, READINGS = time(), [monotonic()]
+
+        @pytest.fixture
+        def check():
+            def check():
+                assert 0 <= time() - ISSUED_AT < 3600 and monotonic() >= READINGS[-1]
+                READINGS.append(monotonic())
+                return READINGS[-1] - READINGS[-2]
+            return check
+        """
+    )
+    pytester.makepyfile(
+        """
+        def test_it(check, kvbus_cluster):
+            check()
+            kvbus_cluster.kill("n1")
+            kvbus_cluster.sleep(3000)
+            assert round(check()) == 3000
+        """
+    )
+    run("--kvbus-seeds", "1-3", "--kvbus-nodes", "1").assert_outcomes(passed=3)
+    run("--kvbus-seeds", "1", "--kvbus-nodes", "1", "--kvbus-start", "1000000000/0").assert_outcomes(passed=1)
+
+
+def test_ordinary_tests_can_pickle_and_freeze_the_replaced_functions(pytester, run):
+    pytester.makepyfile(
+        """
+        import pickle
+        from time import monotonic, sleep
+        import freezegun
+
+        def test_it():
+            assert pickle.loads(pickle.dumps(sleep)) is sleep
+            with freezegun.freeze_time():
+                assert monotonic() == (sleep(0.01) or monotonic())
+        """
+    )
+    run().assert_outcomes(passed=1)
+    run("-p", "freezegun").assert_outcomes(passed=1)
+
+
+def test_the_earlier_clocks_leave_the_randomness_alone(pytester, run):
+    pytester.makepyfile(
+        """
+        import os, random, uuid
+        import pytest
+
+        @pytest.mark.parametrize("seeded", [
+            pytest.param(False),
+            pytest.param(False, marks=pytest.mark.kvbus(clocks="real", seed=1)),
+            pytest.param(True, marks=pytest.mark.kvbus(seed=1)),
+        ])
+        def test_it(kvbus_cluster, seeded):
+            assert (uuid.os is not os) == seeded
+        """
+    )
+    run("--kvbus-mode", "sim", "--kvbus-nodes", "1", "--kvbus-clocks", "loop").assert_outcomes(passed=3)
+
+
+def test_a_test_that_misses_seeds_fails_and_says_why(pytester, run):
+    pytester.makepyfile(
+        """
+        import unittest
+        import pytest
+
+        @pytest.mark.usefixtures("kvbus_cluster")
+        class TestShop(unittest.TestCase):
+            def test_every_seed(self): ...
+
+            @pytest.mark.kvbus(seed=1)
+            def test_one_seed(self): ...
+
+        def test_late_fixture(request):
+            request.getfixturevalue("kvbus_cluster")
+        """
+    )
+    result = run("--kvbus-seeds", "5-7", "--kvbus-nodes", "1")
+    result.assert_outcomes(passed=1, failed=2)
+    result.stdout.fnmatch_lines(["*ran only with seed 0. --kvbus-seeds cannot repeat*TestCase*"] * 2)
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_the_summary_counts_faults_during_calls_and_names_a_thread_that_missed_its_time(pytester, run, workers):
+    pytester.makepyfile(
+        """
+        import time
+        from contextlib import suppress
+        from apscheduler.schedulers.background import BackgroundScheduler
+        from kvbus import ClientError
+
+        def test_fault_before_the_call(kvbus_cluster):
+            kvbus_cluster.hang("n3").end()
+            kvbus_cluster.client().get("k")
+
+        def test_call_under_a_fault(kvbus_cluster):
+            with kvbus_cluster.hang("n3"):
+                kvbus_cluster.client("n1").get("k")
+
+        def test_fault_during_the_call(kvbus_cluster):
+            kvbus_cluster.lose_next_reply()
+            with suppress(ClientError):
+                kvbus_cluster.client(deadline_ms=500).put("k", "v")
+
+        def test_scheduler(kvbus_cluster):
+            scheduler = BackgroundScheduler()
+            scheduler.add_job(print, "interval", seconds=10)
+            scheduler.start()
+            time.sleep(0.5)
+            kvbus_cluster.sleep(11)
+            scheduler.shutdown()
+        """
+    )
+    result = run("--kvbus-mode", "sim", "-n", workers)
+    result.assert_outcomes(passed=4)
+    result.stdout.fnmatch_lines(["kvbus: 2 of 4 simulated runs had a fault*", "*did not wake APScheduler; use*"])
 
 
 def test_options_read_as_before_and_pytest_stays_on_real_time(pytester, run):
@@ -148,7 +272,7 @@ def test_another_plug_in_can_run_the_tests_without_the_protocol_hook(pytester, r
 def test_a_missing_time_machine_is_reported_and_fails_no_test(pytester, run):
     pytester.makeconftest("import sys\nsys.modules['time_machine'] = None")
     pytester.makepyfile("import time\ndef test_it(kvbus_cluster):\n    assert time.monotonic() == kvbus_cluster.now()")
-    result = run("--kvbus-mode", "sim", "-W", "error", "-p", "no:time_machine")
+    result = run("--kvbus-mode", "sim", "-W", "error", "-p", "no:time_machine", "--kvbus-clocks", "virtual")
     result.assert_outcomes(passed=1)
     result.stdout.fnmatch_lines(["*did not follow virtual time; run pip install time-machine"])
 

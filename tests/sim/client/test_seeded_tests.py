@@ -2,11 +2,13 @@
 
 import asyncio
 import logging
+import select
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from time import monotonic
 
 import anyio
 import freezegun
@@ -23,7 +25,10 @@ from kvbus.testing.harness.virtual_time import SimulationStalled
 
 KEYSPACES = {"bank": {"mode": "cp", "placement": "one"}, "likes": {"typed": True}}
 pytestmark = pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)
-REAL_MONOTONIC = {"function": time.monotonic}
+
+
+def real_seconds():
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 def clock_readings():
@@ -32,7 +37,13 @@ def clock_readings():
     return [wall - WALL_EPOCH_MS / 1000 for wall in walls] + others
 
 
-def test_all_clocks_agree_after_every_kind_of_wait(kvbus_cluster):
+@pytest.mark.parametrize("clocks", ["today", "virtual"])
+def test_all_clocks_agree_after_every_kind_of_wait(kvbus_cluster_factory, clocks):
+    async def read_loop():
+        return asyncio.get_running_loop().time()
+
+    kvbus_cluster = kvbus_cluster_factory(mode="sim", clocks=clocks)
+    origins = [0 if clocks == "virtual" else each - kvbus_cluster.now() for each in clock_readings()]
     waits = [
         lambda: asyncio.run(asyncio.sleep(2)),
         lambda: kvbus_cluster.sleep(1),
@@ -44,7 +55,48 @@ def test_all_clocks_agree_after_every_kind_of_wait(kvbus_cluster):
         before = kvbus_cluster.now()
         wait()
         assert kvbus_cluster.now() > before
-        assert clock_readings() == pytest.approx([kvbus_cluster.now()] * 7, abs=1e-5)
+        assert clock_readings() == pytest.approx([each + kvbus_cluster.now() for each in origins], abs=1e-5)
+        assert asyncio.run(read_loop()) == pytest.approx(time.monotonic(), abs=1e-5)
+
+
+def test_no_clock_goes_back_when_a_cluster_starts(kvbus_cluster_factory):
+    for _ in range(2):
+        before = clock_readings()
+        with kvbus_cluster_factory(mode="sim", nodes=1) as cluster:
+            assert all(now >= earlier for now, earlier in zip(clock_readings(), before, strict=True))
+            cluster.sleep(5)
+
+
+def test_a_clock_that_was_bound_at_import_follows_virtual_time(kvbus_cluster):
+    started_at = monotonic()
+    kvbus_cluster.sleep(5)
+    assert monotonic() - started_at == pytest.approx(5)
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+@pytest.mark.parametrize(
+    ("read", "wait"),
+    [
+        (lambda: datetime.now(UTC).timestamp(), lambda: time.sleep(0.01)),
+        (lambda: datetime.now(UTC).timestamp(), lambda: threading.Event().wait(0.01)),
+        (lambda: float(time.time()), lambda: select.select([], [], [], 0.01)),
+        (monotonic, lambda: None),
+    ],
+    ids=["sleep", "event", "select", "spin"],
+)
+def test_a_wait_with_a_deadline_ends(kvbus_cluster_factory, read, wait, in_thread):
+    def wait_for_deadline():
+        while read() < deadline and not is_abandoned():
+            wait()
+
+    def is_abandoned():
+        return real_seconds() > abandoned_at
+
+    kvbus_cluster_factory(mode="sim", nodes=1)
+    deadline, abandoned_at = read() + 0.05, real_seconds() + 30
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(wait_for_deadline).result() if in_thread else wait_for_deadline()
+    assert read() >= deadline
 
 
 @pytest.mark.parametrize("clocks", ["loop", "real"])
@@ -52,7 +104,7 @@ def test_the_marker_keeps_the_clocks_real(kvbus_cluster_factory, clocks):
     before = time.time()
     kvbus_cluster_factory(mode="sim", nodes=1, clocks=clocks).sleep(1000)
     assert before <= time.time() < before + 500
-    assert time.monotonic is REAL_MONOTONIC["function"]
+    assert real_seconds() <= monotonic() <= real_seconds()
 
 
 @pytest.mark.parametrize(("clocks", "expires"), [("virtual", True), ("loop", True), ("real", False)])
@@ -71,7 +123,7 @@ def test_a_blocking_sleep_uses_up_a_timeout_unless_the_loop_is_on_real_time(kvbu
 @pytest.mark.parametrize("freeze", [freezegun.freeze_time, lambda when: time_machine.travel(when, tick=False)])
 def test_a_time_that_the_test_sets_wins(kvbus_cluster_factory, freeze):
     when = datetime(2001, 2, 3, tzinfo=UTC)
-    cluster = kvbus_cluster_factory(mode="sim", nodes=1)
+    cluster = kvbus_cluster_factory(mode="sim", nodes=1, clocks="virtual")
     with freeze(when):
         cluster.sleep(1)
         assert time.time() == when.timestamp()
@@ -105,7 +157,7 @@ def test_a_loop_in_another_thread_stays_on_real_time(kvbus_cluster):
 @settings(max_examples=3, deadline=timedelta(seconds=30), database=None)
 @given(value=strategies.binary(max_size=4))
 async def test_each_example_of_hypothesis_has_its_own_cluster_and_a_real_deadline(kvbus_cluster_factory, value):
-    with kvbus_cluster_factory(mode="sim", nodes=1) as cluster:
+    with kvbus_cluster_factory(mode="sim", nodes=1, clocks="virtual") as cluster:
         async with cluster.async_client() as client:
             await client.put("k", value, ttl_ms=60_000)
             await asyncio.sleep(31)
@@ -285,3 +337,22 @@ def test_the_timeline_marks_what_matters(kvbus_cluster):
     ]
     assert lines[-2].startswith("client 2 at n2: put default:k99 b'v' -> ok")
     assert lines[-1].startswith("PENDING client 2 at n2: get default:unanswered")
+
+
+def test_the_timeline_uses_the_names_of_the_client_and_fits_a_terminal(kvbus_cluster):
+    client = kvbus_cluster.client(keyspace="bank")
+    client.incr("bill", id="once")
+    client.txn(expect={"seat": 0}, put={f"row{number}": "anna" for number in range(50)}, delete=["hold"])
+    list(client.scan("row"))
+    client.add("tags", "red", keyspace="likes")
+    client.set_fields("user", {"name": "anna"}, keyspace="likes")
+    timeline = kvbus_cluster.journal.render(80)
+    assert max(map(len, timeline.splitlines())) <= 80
+    for call in (
+        "incr bank:bill id=b'once' -> 1",
+        "txn bank expect={seat: 0} put={row0: b'anna', row1: b'anna', row2: b'anna' and 47 more} delete=[hold] -> ok",
+        "scan bank:row -> row0, row1, row10 and 47 more",
+        "add likes:tags b'red' -> ok",
+        "set_fields likes:user {b'name': b'anna'} -> ok",
+    ):
+        assert call in " ".join(timeline.split())

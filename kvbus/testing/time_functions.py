@@ -1,0 +1,83 @@
+"""Replacements for the functions of the module ``time``, which show virtual time during a simulated test.
+
+A library may bind such a function at import, so the plug-in installs the replacements when pytest starts. This module
+therefore imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from functools import update_wrapper
+from inspect import currentframe
+from pkgutil import resolve_name
+from typing import Any, Protocol
+
+BOUND_AT_IMPORT = ("sleep", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
+"""time-machine moves ``time.time`` wherever it is bound, but it leaves these functions alone."""
+_ON_REAL_TIME = frozenset(
+    {"_pytest", "asyncio", "freezegun", "hypothesis", "kvbus", "multiprocessing", "queue", "subprocess", "trio"}
+)
+"""These packages time real work, such as an event loop in another thread."""
+
+
+class Clocks(Protocol):
+    """The virtual counterparts of the replaced functions. ``perf_counter`` is the same as ``monotonic``."""
+
+    def sleep(self, seconds: float) -> None: ...
+
+    def time(self) -> float: ...
+
+    def monotonic(self) -> float: ...
+
+    def monotonic_ns(self) -> int: ...
+
+
+followed: list[Clocks] = []
+"""The clocks of the current simulated test. Outside such a test, the list is empty and all functions are real."""
+
+
+def is_on_real_time(module: str) -> bool:
+    """Return whether a module keeps the real clocks. The backends in ``kvbus.contrib`` belong to the application."""
+    return module.partition(".")[0] in _ON_REAL_TIME and not module.startswith("kvbus.contrib.")
+
+
+class _Replacement:
+    """One function. Like a built-in function, it can be pickled, and it does not become a method in a class."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.real = name, getattr(time, name)
+        update_wrapper(self, self.real)
+
+    def __call__(self, *arguments: float) -> Any:
+        current = getattr(time, self.name)
+        is_frozen = getattr(current, "__module__", "") == "freezegun.api"
+        frame = currentframe() if followed or is_frozen else None
+        caller = frame.f_back.f_globals if frame and frame.f_back else None
+        if caller is not None and not is_on_real_time(caller.get("__name__", "")):
+            # freezegun replaces the globals of all modules, but it misses this function if it was imported earlier.
+            if is_frozen and any(each is self for each in list(caller.values())):
+                return current(*arguments)
+            for clocks in followed:
+                return getattr(clocks, self.name.replace("perf_counter", "monotonic"))(*arguments)
+        return self.real(*arguments)
+
+    def __reduce__(self) -> tuple[Callable[[str], object], tuple[str]]:
+        return resolve_name, (f"time:{self.name}",)
+
+
+REPLACEMENTS = {name: _Replacement(name) for name in (*BOUND_AT_IMPORT, "time")}
+
+
+def install(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
+    """Replace the named functions, except for those that a test has replaced itself."""
+    for name in names:
+        if getattr(time, name) is REPLACEMENTS[name].real:
+            setattr(time, name, REPLACEMENTS[name])
+
+
+def uninstall(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
+    """Put the named functions back."""
+    for name in names:
+        if getattr(time, name) is REPLACEMENTS[name]:
+            setattr(time, name, REPLACEMENTS[name].real)
