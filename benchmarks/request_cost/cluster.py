@@ -7,6 +7,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 from time import sleep
+from unittest.mock import patch
 
 import structlog
 from structlog.typing import EventDict
@@ -16,6 +17,7 @@ from kvbus.config.loader import load_config
 from kvbus.local.folder import HOST, PORTS_PER_NODE
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.server import Server
+from kvbus.runtime.transport.back_pressure import BackPressure
 
 IDLE_STEP_SECONDS = 0.05
 _NODES = 3
@@ -41,6 +43,8 @@ class Cluster:
         self.addresses = [f"tcp://{HOST}:{port}" for port in ports.values()]
         self._events = Counter[str]()
         structlog.configure([self._on_log_event])
+        # This thread runs after a period of CPU time, so its bytecodes would depend on the machine.
+        patch.object(BackPressure, "start").start()
         servers = [Server(load_config(_write_config(folder, name, ports, mode), {})) for name in ports]
         # The disk counts as fast, however long its thread waits for a core.
         open_syncer = partial(SyncThread, fast_seconds=NEVER_SECONDS)

@@ -1,4 +1,4 @@
-"""Returning freed memory to the operating system.
+"""When the C library keeps freed memory, and when the process returns it to the operating system.
 
 After a burst of large replies or a flood of requests, the C library keeps the freed memory for reuse. The process
 therefore stays at its peak size, which has been observed to reach 280 MB.
@@ -20,6 +20,20 @@ _EAGER_SECONDS = 30.0
 _RETRY_SECONDS = 60.0
 _BUSY_TURNS = 100
 _MIN_GROWTH_BYTES = 16 << 20
+# The parameters of mallopt(3).
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_KEPT_BYTES, _MAPPED_BYTES = 16 << 20, 4 << 20
+
+
+def tune_allocator() -> None:
+    """Let glibc reuse the buffers of ordinary batches, and return those of the largest requests at once.
+
+    By default, glibc adapts both thresholds to the largest buffer that has been freed. With batches of 10 KB values, it
+    returns memory that the next batch must fault in again. After one request of 10 MB, each thread keeps such buffers.
+    """
+    if (set_option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        set_option(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+        set_option(_M_MMAP_THRESHOLD, _MAPPED_BYTES)
 
 
 class Reclaimer:

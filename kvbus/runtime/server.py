@@ -34,6 +34,7 @@ from kvbus.runtime.driver import Driver
 from kvbus.runtime.http import HttpServer, http_app, listen_http
 from kvbus.runtime.joining import join_cluster
 from kvbus.runtime.logs import configure_logs
+from kvbus.runtime.memory import tune_allocator
 from kvbus.runtime.metrics import NodeCollector, registry_for
 from kvbus.runtime.open_files import raise_open_files_limit
 from kvbus.runtime.process_worker import ProcessWorker
@@ -207,6 +208,7 @@ class Server:
         gc.collect()
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
+        tune_allocator()
         driver.start()
         scheduler.start()
         self._log_event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})

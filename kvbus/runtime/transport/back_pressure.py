@@ -1,25 +1,27 @@
-"""Back-pressure on clients that send requests faster than the node can process them (Linux only).
+"""Back-pressure on clients that send requests faster than the node can take them from ZeroMQ (Linux only).
 
-ZeroMQ accepts all incoming data and can neither pause nor close a single connection (see sockets.py). The kernel can
-pause a connection with a socket filter. The filter drops the client's data packets, which TCP retransmits later, so the
-client loses nothing. The filter lets pure ACKs through, so replies continue to flow. On other operating systems,
-clients are not throttled.
+ZeroMQ accepts all incoming data and can neither pause nor close a single connection (see sockets.py), so the node asks
+the kernel to pause it (see kernel_connections.py). On other operating systems, clients are not throttled.
 """
 
 from __future__ import annotations
 
-import os
 import sys
+from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import suppress
-from ctypes import addressof, create_string_buffer
+from ctypes import CDLL, c_long
 from dataclasses import dataclass
-from socket import IPPROTO_TCP, SOL_SOCKET, socket
-from struct import pack
-from threading import Event, Thread
-from time import monotonic
+from math import inf
+from threading import Thread
+from time import monotonic, sleep, thread_time
 
 import zmq
 
+from kvbus.runtime.transport.kernel_connections import Connection, received_bytes_by_descriptor
+
+MAX_UNREAD_BYTES = 32 << 20
+"""The most bytes that all clients together may send while the event loop does not empty the client socket."""
 PAUSE_SECONDS = 0.45
 """The length of an ordinary pause.
 
@@ -28,104 +30,168 @@ heartbeat times out.
 """
 _THROTTLE_SECONDS = 2.0
 _POLL_SECONDS = 0.02
+_ALERT_POLL_SECONDS, _ALERT_SECONDS = 0.002, 5.0
+"""Clients that have reached the limit will do so again, so the thread then polls more often and always counts."""
+_POLL_COST_FACTOR = 10
+"""With thousands of connections, the interval between two polls grows to this multiple of a poll's CPU time."""
 _MAX_GROWTH_BYTES = 8 << 20
 """A pause lasts until ZeroMQ holds at most this much more of the client's data than when its throttling began."""
-_MAX_CLIENTS = 32
-# Python's socket module does not define these constants. Sources: asm-generic/socket.h, and struct tcp_info in
-# linux/tcp.h.
-_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
-_TCP_INFO, _BYTES_RECEIVED_AT = 11, 128
-# A classic BPF program. Each instruction has an opcode, two jump offsets and a value. A packet begins with its TCP
-# header. Source: linux/filter.h.
-_INSTRUCTIONS = (
-    (0x30, 0, 0, 12),  # A = the byte whose upper half is the header length in 4-byte words
-    (0x54, 0, 0, 0xF0),  # A &= 0xF0
-    (0x74, 0, 0, 2),  # A >>= 2
-    (0x07, 0, 0, 0),  # X = A
-    (0x80, 0, 0, 0),  # A = the packet's length
-    (0x1D, 0, 1, 0),  # if A != X, skip the next instruction
-    (0x06, 0, 0, 0xFFFFFFFF),  # accept the whole packet
-    (0x06, 0, 0, 0),  # drop the packet
-)
-_CODE = create_string_buffer(b"".join(pack("=HBBI", *each) for each in _INSTRUCTIONS))
-_DROP_DATA_FILTER = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
+_CLOCK_PROCESS_CPUTIME_ID = 2
+_libc = CDLL(None)
 
 
 @dataclass(slots=True)
 class _Throttle:
-    """The end of one client's throttling, and the bytes that the node has taken from ZeroMQ since its start."""
+    """One throttled client.
 
+    Attributes:
+        until: The end of the throttling, unless the event loop empties the socket earlier.
+        allowed_bytes: A pause can end only if the connection has not received more than this.
+        paused_at_bytes: The bytes that the connection had received when its last pause began.
+        resume_at: The earliest end of the current pause, or None between two pauses.
+    """
+
+    connection: Connection
     until: float
-    taken_bytes: int = 0
+    allowed_bytes: float
+    paused_at_bytes: int = -1
+    resume_at: float | None = None
+
+    def poll(self, now: float) -> None:
+        """Pause the connection whenever data has arrived, and resume it when the pause may end."""
+        if self.resume_at is None:
+            if (received := self.connection.received_bytes()) != self.paused_at_bytes:
+                self.connection.pause()
+                self.paused_at_bytes, self.resume_at = received, now + PAUSE_SECONDS
+        elif now >= self.resume_at and self.paused_at_bytes <= self.allowed_bytes:
+            self.connection.resume()
+            self.resume_at = None
 
 
 class BackPressure:
-    """Throttles clients until the node has caught up, or has not reported them for two seconds.
+    """Bounds the bytes that wait in ZeroMQ's queue, by throttling clients until the event loop has emptied the socket.
 
-    Each throttled client has a thread that pauses the connection whenever data arrives. The event loop cannot do this.
-    An overloaded loop polls too rarely, and a loop that is waiting for the disk cannot lift a pause in time.
+    A thread does this, because an overloaded loop polls too rarely, and a loop that is waiting for the disk does not
+    poll at all. It throttles a client for two reasons:
 
-    A node that is short of CPU time takes less during a pause than a client can send between two pauses. The pause is
-    then prolonged, because ZeroMQ's queue would otherwise grow without a limit.
+    - All clients together have sent ``MAX_UNREAD_BYTES``, and this client has sent more than a small share of them. It
+      stays paused.
+    - The loop has reported a flood of requests, whose number matters more than their bytes. The client gets ordinary
+      pauses until the loop has not reported it for two seconds. A node that is short of CPU time takes less during a
+      pause than a client can send between two pauses, so the pause is then prolonged.
+
+    Attributes:
+        has_drained: The event loop sets this whenever it finds the socket empty, and the thread resets it.
     """
 
     def __init__(self) -> None:
-        self._caught_up = Event()
-        self._throttles: dict[bytes, _Throttle] = {}
+        self.has_drained = True
+        self._is_running = False
+        self._port = 0
+        # The descriptors of the clients that the loop has reported, each with the bytes that it has taken from them.
+        self._reports: deque[tuple[int, int]] = deque()
+        # Only the thread uses the other fields. Their keys are ZeroMQ's descriptors.
+        self._throttles: dict[int, _Throttle] = {}
+        self._received: dict[int, int] | None = None
+        self._unread: Counter[int] = Counter()
+        self._alert_until = -inf
 
-    def throttle(self, client: bytes, message: zmq.Frame, taken_bytes: int) -> None:
+    def start(self, port: int, highest_descriptor: Callable[[], int]) -> None:
+        """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far."""
+        if sys.platform == "linux":
+            self._port, self._is_running = port, True
+            Thread(target=self._run, args=[highest_descriptor], name="back-pressure", daemon=True).start()
+
+    def stop(self) -> None:
+        """Let the thread resume all clients and exit."""
+        self._is_running = False
+
+    def throttle(self, message: zmq.Frame, taken_bytes: int) -> None:
         """Throttle the client that sent ``message``. The node has taken ``taken_bytes`` from it since the last call."""
-        until = monotonic() + _THROTTLE_SECONDS
-        if (throttle := self._throttles.get(client)) is not None:
-            throttle.until, throttle.taken_bytes = until, throttle.taken_bytes + taken_bytes
+        if self._is_running:
+            # A connection that was reset early has no descriptor.
+            with suppress(zmq.ZMQError):
+                self._reports.append((int(message.get(zmq.SRCFD)), taken_bytes))
+
+    def _run(self, highest_descriptor: Callable[[], int]) -> None:
+        while self._is_running:
+            started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
+            if has_drained:
+                self._release_all()
+            if is_alert or not has_drained:
+                self._apply_reports()
+                self._limit_unread_bytes(received_bytes_by_descriptor(self._port, highest_descriptor()))
+                self._poll_throttles()
+            seconds = max(
+                _ALERT_POLL_SECONDS if is_alert else _POLL_SECONDS, (thread_time() - started_at) * _POLL_COST_FACTOR
+            )
+            # Receiving costs CPU time, so a process that uses none needs no poll, and an idle node is never woken.
+            if self._throttles or not _sleep_for_cpu_time(seconds):
+                sleep(seconds)
+        self._release_all()
+
+    def _apply_reports(self) -> None:
+        while self._reports:
+            descriptor, taken_bytes = self._reports.popleft()
+            if throttle := self._throttle_of(descriptor):
+                throttle.until = max(throttle.until, monotonic() + _THROTTLE_SECONDS)
+                throttle.allowed_bytes += taken_bytes
+
+    def _limit_unread_bytes(self, received: dict[int, int]) -> None:
+        for each in self._throttles.values():
+            received.pop(each.connection.descriptor, None)
+        before, self._received = self._received, received
+        if before is None:
             return
-        if sys.platform != "linux" or len(self._throttles) >= _MAX_CLIENTS or not (connection := _connection(message)):
+        for descriptor, total in received.items():
+            earlier = before.get(descriptor, 0)
+            if total < earlier:
+                # The descriptor belongs to a new connection.
+                self._release(descriptor)
+                earlier = 0
+            self._unread[descriptor] += total - earlier
+        if self._unread.total() <= MAX_UNREAD_BYTES:
             return
-        self._caught_up.clear()
-        self._throttles[client] = _Throttle(until)
-        try:
-            Thread(target=self._throttle_loop, args=[client, connection], name="back-pressure", daemon=True).start()
-        except RuntimeError:  # The process may have reached its thread limit.
+        self._alert_until = monotonic() + _ALERT_SECONDS
+        # The clients that continue hold at most half of the limit together.
+        light_bytes = MAX_UNREAD_BYTES / (2 * len(self._unread))
+        for descriptor in received:
+            if self._unread[descriptor] > light_bytes and (throttle := self._throttle_of(descriptor)):
+                throttle.until, throttle.allowed_bytes = inf, -inf
+
+    def _poll_throttles(self) -> None:
+        now = monotonic()
+        for descriptor, throttle in list(self._throttles.items()):
+            if now < throttle.until:
+                throttle.poll(now)
+            else:
+                self._release(descriptor)
+
+    def _throttle_of(self, descriptor: int) -> _Throttle | None:
+        """Return a connection's throttle, which may be new, or None if the connection has closed."""
+        if descriptor in self._throttles:
+            return self._throttles[descriptor]
+        connection = Connection(descriptor)
+        if not connection.has_port(self._port):
             connection.close()
-            del self._throttles[client]
+            return None
+        throttle = _Throttle(connection, -inf, connection.received_bytes() + _MAX_GROWTH_BYTES)
+        return self._throttles.setdefault(descriptor, throttle)
 
-    def release_all(self) -> None:
-        """Stop throttling all clients."""
-        self._caught_up.set()
+    def _release(self, descriptor: int) -> None:
+        if throttle := self._throttles.pop(descriptor, None):
+            throttle.connection.resume()
+            throttle.connection.close()
 
-    def _throttle_loop(self, client: bytes, connection: socket) -> None:
-        throttle = self._throttles[client]
-        with connection, suppress(OSError):
-            allowed_bytes, seen_bytes = _received_bytes(connection) + _MAX_GROWTH_BYTES, None
-            while monotonic() < throttle.until and not self._caught_up.is_set():
-                if _received_bytes(connection) != seen_bytes:
-                    connection.setsockopt(SOL_SOCKET, _SO_ATTACH_FILTER, _DROP_DATA_FILTER)
-                    seen_bytes = _received_bytes(connection)
-                    while not self._caught_up.wait(PAUSE_SECONDS) and monotonic() < throttle.until:
-                        if seen_bytes <= allowed_bytes + throttle.taken_bytes:
-                            break
-                    connection.setsockopt(SOL_SOCKET, _SO_DETACH_FILTER, 0)
-                self._caught_up.wait(_POLL_SECONDS)
-        del self._throttles[client]
+    def _release_all(self) -> None:
+        self.has_drained, self._received = False, None
+        self._reports.clear()
+        self._unread.clear()
+        for descriptor in list(self._throttles):
+            self._release(descriptor)
 
 
-def _connection(message: zmq.Frame) -> socket | None:
-    """Return the TCP socket that a message arrived on.
-
-    The socket uses a duplicate descriptor, because ZeroMQ may close the original at any time.
-    """
-    try:
-        descriptor = os.dup(int(message.get(zmq.SRCFD)))
-    except (OSError, zmq.ZMQError):
-        return None
-    try:
-        return socket(fileno=descriptor)
-    except OSError:
-        os.close(descriptor)
-        return None
-
-
-def _received_bytes(connection: socket) -> int:
-    """Return the number of bytes that the connection has received."""
-    info = connection.getsockopt(IPPROTO_TCP, _TCP_INFO, _BYTES_RECEIVED_AT + 8)
-    return int.from_bytes(info[_BYTES_RECEIVED_AT:], sys.byteorder)
+def _sleep_for_cpu_time(seconds: float) -> bool:
+    """Sleep until this process has used more CPU time. Return False if the kernel has not waited."""
+    duration = (c_long * 2)(int(seconds), int(seconds % 1 * 1e9))
+    return not _libc.clock_nanosleep(_CLOCK_PROCESS_CPUTIME_ID, 0, duration, None)

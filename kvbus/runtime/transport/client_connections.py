@@ -44,6 +44,7 @@ class ClientConnections:
         monitor: The socket that becomes readable when a client connects or disconnects.
         routes: Maps the name of each open connection to its ZeroMQ routing id.
         reassemblies: Has an entry for the name of each connection that has sent a fragment.
+        highest_descriptor: The highest descriptor that any connection has had.
         origin: A function that identifies the connection of a message, given the routing id and the first frame.
     """
 
@@ -53,6 +54,7 @@ class ClientConnections:
         self.routes: dict[bytes, bytes] = {}
         self.reassemblies: dict[bytes, Reassembly] = {}
         self.origin = self._plain_origin if authenticator is None else self._secured_origin
+        self.highest_descriptor = 0
         self._socket = socket
         self._authenticator = authenticator
         self.monitor = open_monitor(context, socket, "client", _ACCEPTED | _DISCONNECTED | HANDSHAKE_FAILED)
@@ -169,6 +171,7 @@ class ClientConnections:
         for event, value in monitor_events(self.monitor):
             if event == _ACCEPTED:
                 self._closed_descriptors.discard(value)
+                self.highest_descriptor = max(self.highest_descriptor, value)
             elif event == _DISCONNECTED:
                 self._disconnect(value)
             elif self._authenticator is not None:

@@ -68,7 +68,7 @@ class ClientPort:
         self._metrics = metrics
         self._unread_replies = UnreadReplies()
         self._queue = queue
-        self._back_pressure = BackPressure()
+        self.back_pressure = BackPressure()
         self._now = 0.0
         # The number of consecutive attempts to drain the socket that have run out of time.
         self._floods = 0
@@ -85,7 +85,10 @@ class ClientPort:
         drained = not is_readable or self._receive_pending()
         has_closed = self._connections.poll(is_drained=drained)
         has_more = queue.count > 0 and queue.dispatch(self._now)
-        self._floods = 0 if drained else self._floods + 1
+        if drained:
+            self._floods, self.back_pressure.has_drained = 0, True
+        else:
+            self._floods += 1
         if queue.refusals:
             self._send_refusals()
             # A send can consume the edge-triggered notification of new requests.
@@ -107,7 +110,6 @@ class ClientPort:
                 receive_one(self._floods >= _THROTTLED_FLOODS)
                 self._now = monotonic()
         except zmq.Again:
-            self._back_pressure.release_all()
             return True
         return False
 
@@ -131,7 +133,7 @@ class ClientPort:
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
         if origin.routing_id in self._routes and self._unread_replies.is_connected(origin.routing_id):
-            self._back_pressure.throttle(origin.routing_id, frame, len(body) * (_REQUESTS_PER_CLOCK_READ + 1))
+            self.back_pressure.throttle(frame, len(body) * (_REQUESTS_PER_CLOCK_READ + 1))
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes) -> bool:
         """Reject a read request early if its client has too many unread replies.

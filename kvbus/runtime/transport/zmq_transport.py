@@ -186,6 +186,7 @@ class ZmqTransport:
         self._client_port = ClientPort(
             self._client_socket, request_queue, client_side.reply_bytes, metrics, self._connections
         )
+        self._back_pressure = self._client_port.back_pressure
         self._peer_port = peer_port(
             self._context,
             self._peer_socket,
@@ -202,6 +203,8 @@ class ZmqTransport:
         self._receive_frames: Callable[..., bool] = MethodType(PeerPort.receive, self._peer_port)
         self._gossip_port = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
+        client_port = int(self._client_socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+        self._back_pressure.start(client_port, lambda: self._connections.highest_descriptor)
 
     def sync_links(self, on_close: Callable[[int], object]) -> None:
         """Open and close links to match the current topology.
@@ -254,6 +257,8 @@ class ZmqTransport:
             self._receive_requests(tick, True)
         elif self._request_queue.count:
             self._receive_requests(tick, False)
+        else:
+            self._back_pressure.has_drained = True
         if self._faulty_port is not None:
             self._faulty_port.release_delayed(tick)
         if self._has_peer_backlog or self._peer_signals(0):
@@ -428,6 +433,7 @@ class ZmqTransport:
         The client port stays bound during that time, because unbinding it would close the connections that await
         replies.
         """
+        self._back_pressure.stop()
         self._peer_port.close()
         self._gossip_port.close()
         self._connections.close()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import multiprocessing
 import sys
-from time import monotonic, sleep
+from contextlib import contextmanager
+from time import monotonic, process_time, sleep
 
 import pytest
 import zmq
@@ -22,19 +23,45 @@ _FLOOD_SECONDS = 10.0
 _MOST_MIB = 600
 
 
+@contextmanager
+def watched_router(host="127.0.0.1", settings=SocketSettings()):  # noqa: B008
+    """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
+    pressure, context = BackPressure(), open_context()
+    router = open_socket(context, zmq.ROUTER, settings)
+    router.setsockopt(zmq.RCVTIMEO, 10_000)
+    port = router.bind_to_random_port(f"tcp://{host}")
+
+    def connect():
+        dealer = open_socket(context, zmq.DEALER, settings)
+        dealer.connect(f"tcp://{host}:{port}")
+        return dealer
+
+    pressure.has_drained = False
+    pressure.start(port, lambda: 0)
+    try:
+        yield pressure, router, connect
+    finally:
+        pressure.stop()
+        context.destroy(0)
+
+
+def use_cpu(seconds=0.1):
+    """Wake the thread, which sleeps while the process is idle."""
+    end = process_time() + seconds
+    while process_time() < end:
+        pass
+
+
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvbus.runtime.transport.back_pressure.PAUSE_SECONDS", 1.0)
-    pressure, context = BackPressure(), open_context()
-    router, dealer = (open_socket(context, kind, SocketSettings()) for kind in (zmq.ROUTER, zmq.DEALER))
-    router.setsockopt(zmq.RCVTIMEO, 10_000)
-    try:
-        dealer.connect(f"tcp://{host}:{router.bind_to_random_port(f'tcp://{host}')}")
-        bodies = [b"%d" % number for number in range(2000)]
+    with watched_router(host) as (pressure, router, connect):
+        dealer, bodies = connect(), [b"%d" % number for number in range(2000)]
         dealer.send(bodies[0])
         name = router.recv(copy=False)
         assert router.recv() == bodies[0]
-        pressure.throttle(name.bytes, name, 0)
+        pressure.throttle(name, 0)
+        use_cpu()
         arrived = 1
         while dealer.send(bodies[arrived]) or router.poll(150):
             assert router.recv_multipart()[1] == bodies[arrived]
@@ -42,26 +69,21 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
         router.send_multipart([name.bytes, b"a reply"])
         assert dealer.poll(10_000)
         assert not router.poll(0)
-        pressure.release_all()
+        pressure.has_drained = True
         for body in bodies[arrived + 1 :]:
             dealer.send(body)
         assert [router.recv_multipart()[1] for _ in bodies[arrived:]] == bodies[arrived:]
-    finally:
-        pressure.release_all()
-        context.destroy(0)
 
 
 def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"PAUSE_SECONDS": 0.01, "_THROTTLE_SECONDS": 60.0, "_MAX_GROWTH_BYTES": 0}.items():
         monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", value)
-    pressure, context = BackPressure(), open_context()
-    settings = SocketSettings(heartbeat_ms=0)
-    router, dealer = (open_socket(context, kind, settings) for kind in (zmq.ROUTER, zmq.DEALER))
-    try:
-        dealer.connect(f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}")
+    with watched_router(settings=SocketSettings(heartbeat_ms=0)) as (pressure, router, connect):
+        dealer = connect()
         dealer.send(_BODY)
         name, _ = router.recv_multipart(copy=False)
-        pressure.throttle(name.bytes, name, 0)
+        pressure.throttle(name, 0)
+        use_cpu()
         arrived = 0
         # TCP's retransmissions would pass between ordinary pauses within this time.
         while dealer.send(_BODY) or router.poll(1000):
@@ -69,11 +91,26 @@ def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: 
             arrived += 1
             assert arrived < 500, "the client is never held"
             sleep(0.005)
-        pressure.throttle(name.bytes, name, 2 * (arrived + 1) * len(_BODY))
+        pressure.throttle(name, 2 * (arrived + 1) * len(_BODY))
         assert router.poll(30_000)
-    finally:
-        pressure.release_all()
-        context.destroy(0)
+
+
+def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:
+    batch, batches = zmq.Frame(bytes(1 << 20)), 200
+    with watched_router(settings=SocketSettings(heartbeat_ms=0)) as (pressure, router, connect):
+        light, heavy = connect(), [connect() for _ in range(4)]
+        for _ in range(batches):
+            for dealer in heavy:
+                dealer.send(batch, copy=False)
+        arrived = 0
+        while router.poll(1000):
+            arrived += len(router.recv_multipart(copy=False)) // 2
+        assert arrived < len(heavy) * batches / 2
+        light.send(b"light")
+        assert router.recv_multipart()[1] == b"light"
+        for _ in range(len(heavy) * batches - arrived):
+            pressure.has_drained = True
+            assert len(router.recv_multipart(copy=False)[1]) == len(batch)
 
 
 def _ask_and_never_read(address: str) -> None:
