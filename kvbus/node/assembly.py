@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -65,6 +66,10 @@ FLUSH_JOB = "flush"
 _FLUSH_SECONDS = 1.0
 _COMPACT_SECONDS = 1.0
 
+_FIXED_SETTINGS = re.compile(
+    r", (?P<partitions>\d+) partitions, replicas .+?(?:, (?P<groups>\d+) Raft groups)?(?P<copysets>, copysets)?$"
+)
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Assembly:
@@ -105,6 +110,15 @@ def layout(config: NodeConfig) -> str:
     copysets = ", copysets" if config.copysets else ""
     replicas = config.founding_replicas or config.replicas
     return f"members {locations}, {config.partitions} partitions, replicas {replicas}{groups}{copysets}"
+
+
+def with_layout(config: NodeConfig, stored_layout: str) -> NodeConfig:
+    """Return the configuration with the settings that were fixed when a directory with this layout was created."""
+    fixed = _FIXED_SETTINGS.search(stored_layout)
+    if fixed is None:
+        return config
+    groups = int(fixed["groups"]) if fixed["groups"] else None
+    return replace(config, partitions=int(fixed["partitions"]), raft_groups=groups, copysets=bool(fixed["copysets"]))
 
 
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:

@@ -20,7 +20,7 @@ from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
-from kvbus.node.assembly import Assembly, has_keys, layout
+from kvbus.node.assembly import Assembly, has_keys, layout, with_layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
@@ -73,6 +73,8 @@ class DataDirectory:
                 "keys (in Kubernetes, the Secret kvbus-keys), or set [security] credentials_removed = true to serve "
                 "the data to everybody"
             )
+        if stored is not None:
+            config = with_layout(config, stored.layout)
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(must_exist=stored is not None and stored.is_topology_saved), ""
         if join is not None and (addresses := _members_to_contact(config, document)):

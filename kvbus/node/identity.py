@@ -223,9 +223,8 @@ class IdentityFile:
         if identity.layout != layout:
             raise ConfigError(
                 f"{self._display_path} was created for {identity.layout}, not for {layout}; restore [cluster] "
-                "initial_members, partitions, replicas, copysets and raft_groups (omit any that were not set). "
-                "Raise the replication factor with kvbus replicas, and give a new node [cluster] join. The other "
-                "settings need a new cluster, into which kvbus dump and load copy the data"
+                "initial_members and replicas. Raise the replication factor with kvbus replicas, and give a new node "
+                "[cluster] join"
             )
         started = replace(identity, incarnation=identity.incarnation + 1, is_secured=is_secured)
         if identity.min_incarnation:

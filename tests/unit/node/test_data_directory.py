@@ -59,3 +59,15 @@ def test_secured_directory_needs_credentials_until_they_are_explicitly_removed()
                 start(disk, config, members)
         start(disk, replace(insecure, credentials_removed=True), members)
     assert members.asked == []
+
+
+@pytest.mark.parametrize("edit", [{"raft_groups": 2}, {"raft_groups": None}, {"partitions": 128}, {"copysets": False}])
+@pytest.mark.parametrize("replicas", [1, {"dc1": 1}])
+def test_directory_keeps_the_settings_that_were_fixed_at_its_creation(edit, replicas) -> None:
+    disk, created = MemoryDisk(), replace(FIRST, raft_groups=4, copysets=True, replicas=replicas)
+    before, edited = start(disk, created, Members(created)), replace(created, **edit)
+    after = start(disk, edited, Members(edited))
+    assert (after.config, after.topology.state) == (before.config, before.topology.state)
+    ((name, _),), (warning,) = edit.items(), after.check_settings(edited)
+    assert warning.startswith(f"[cluster] {name} = ")
+    assert after.check_settings(edited) == [warning]

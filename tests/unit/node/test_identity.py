@@ -76,7 +76,7 @@ def test_hold_is_handed_over_only_once() -> None:
     [
         ("other", "n1", "three", "correct [cluster] name"),
         ("demo", "n2", "three", "correct [node] name"),
-        ("demo", "n1", "four", "restore [cluster] initial_members, partitions, replicas, copysets and raft_groups"),
+        ("demo", "n1", "four", "restore [cluster] initial_members and replicas"),
     ],
 )
 def test_a_directory_of_another_cluster_node_or_layout_is_refused(
