@@ -25,36 +25,27 @@ Source: PROTOCOL.md, "Error codes".
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import ClassVar, Self
 
-_Z85 = r"[\w.:+=^!/*?&<>()\[\]{}@%$#-]"
-_SECRETS = (
-    # A line of a credentials file or a users file, even if a shell has removed its quotes
-    r"""(?<=secret = )(?:\[?["'][^"'\s]+["']?(?:, "[^"]+"\])?|\S{38,})|(?<=password = )"[!#-~]{16,}\"""",
-    # A word that contains a key by itself, which is recognised by its mix of characters, or a whole file in Base64
-    rf"(?<!{_Z85})(?!{_Z85}*\*\*\*@)(?={_Z85}*[A-Z])(?={_Z85}*[+^!*&<>(){{}}%$#]){_Z85}{{38,}}"
-    r"|(?=\w{0,75}[A-Z])[A-Za-z0-9+]{76}[A-Za-z0-9+/=\s]*",
-    # The password of a URL
-    r"(?<=://)[^\s/:]*:\S+(?=@)|(?<=password=)[^&\s]+",
-)
-_MAY_HOLD_SECRET = re.compile(r"\S{38}|secret = |password|://").search
-"""A cheap test, because every conflict and every refusal creates an error."""
+_KEPT_CHARACTERS = 2000
+"""A message keeps this many characters at each end, because its cause is at the start and its advice is at the end."""
 
 
-def without_secrets(text: str) -> str:
-    """Return a message without the credentials that it quotes from a setting into which they were put by mistake."""
-    for pattern in _SECRETS if _MAY_HOLD_SECRET(text) else ():
-        text = re.sub(pattern, "***", text)
-    return text
+def _clipped(text: str) -> str:
+    if len(text) <= 2 * _KEPT_CHARACTERS + 1:
+        return text
+    return f"{text[:_KEPT_CHARACTERS]}…{text[-_KEPT_CHARACTERS:]}"
 
 
 class KvbusError(Exception):
-    """The base class of all exceptions that kvbus raises deliberately. Their messages never show a secret."""
+    """The base class of all exceptions that kvbus raises deliberately.
+
+    A message stays short, however long the input is that it quotes. It never quotes a setting that can hold a secret.
+    """
 
     def __init__(self, *args: object) -> None:
-        super().__init__(*(without_secrets(each) if isinstance(each, str) else each for each in args))
+        super().__init__(*(_clipped(each) if isinstance(each, str) else each for each in args))
 
 
 class ConfigError(KvbusError):

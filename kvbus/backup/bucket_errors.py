@@ -53,7 +53,7 @@ def diagnose(error: BaseException) -> Failure:
 
 
 def _http_failure(status: int, summary: str) -> Failure:
-    code, text = (re.search(f"<{tag}>(.*?)</{tag}>", summary, re.DOTALL) for tag in ("Code", "Message"))
+    code, text = (re.search(f"<{tag}>([^<]*)</{tag}>", summary) for tag in ("Code", "Message"))
     cause = summary
     if code and text:
         cause = f"{_request(summary)} failed with {status} {code[1]}: {unescape(text[1]).rstrip('.')}"

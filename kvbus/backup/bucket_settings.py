@@ -19,7 +19,9 @@ _CREDENTIAL_SOURCES = (_KEY_ID, _SECRET, _WEB_TOKEN_FILE, _CONTAINER_URI, "AWS_C
 """The variables by which obstore selects a source of credentials."""
 _PADDING = " \t\r\n\ufeff"
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
-_URL = re.compile(r"https?://(?P<host>[\w.-]+|\[[0-9a-fA-F:.]+\])(:(?P<port>\d{1,5}))?(/[\w.~%/:@+=,?&-]*)?", re.ASCII)
+_URL = re.compile(
+    r"https?://(?P<host>[\w.-]{1,254}|\[[0-9a-fA-F:.]+\])(:(?P<port>\d{1,5}))?(/[\w.~%/:@+=,?&-]*)?", re.ASCII
+)
 _AMAZON_DOMAIN = re.compile(r"\.amazonaws\.com(\.cn)?$")
 _AMAZON_REGION = re.compile(r"[.-]([a-z]{2}(-[a-z]+)+-\d+)(\.vpce)?\.amazonaws\.com(\.cn)?$")
 
@@ -50,11 +52,11 @@ def split_bucket_url(url: str) -> tuple[str, str]:
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
     prefix = prefix.strip("/")
     if not bucket:
-        raise ConfigError(f"{url} names no bucket; use s3://BUCKET/PREFIX")
+        raise ConfigError("the URL names no bucket; use s3://BUCKET/PREFIX")
     if _BUCKET.fullmatch(bucket) is None:
-        raise ConfigError(f"{bucket!r} is not a valid bucket name; use s3://BUCKET/PREFIX")
+        raise ConfigError("the URL has no valid bucket name; use s3://BUCKET/PREFIX, without credentials")
     if prefix and any(part in ("", ".", "..") for part in prefix.split("/")):
-        raise ConfigError(f"the prefix {prefix!r} has an empty, '.' or '..' segment; use s3://BUCKET/PREFIX")
+        raise ConfigError("the URL's prefix has an empty, '.' or '..' segment; use s3://BUCKET/PREFIX")
     return bucket, prefix
 
 

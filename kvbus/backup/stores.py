@@ -111,10 +111,10 @@ def is_bucket(location: str) -> bool:
         split_bucket_url(location)
         return True
     if not location or "://" in location:
-        raise ConfigError(f"{location!r} is not a place for backups; name a directory or s3://BUCKET/PREFIX")
+        raise ConfigError("the location is not a place for backups; name a directory or s3://BUCKET/PREFIX")
     if _MISTYPED_URL.match(location):
         raise ConfigError(
-            f"{location!r} looks like a mistyped URL; write s3://BUCKET/PREFIX, or {f'./{location}'!r} for a directory"
+            "the location looks like a mistyped URL; write s3://BUCKET/PREFIX, or put ./ before a directory"
         )
     return False
 

@@ -157,7 +157,9 @@ def _parse_address(given: str) -> str:
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     is_port = port.isdecimal() and 0 < int(port) < 1 << 16
     if not address.startswith("tcp://") or not host or not is_port:
-        raise typer.BadParameter(f"{given!r} is not a valid node address; use tcp://host:port, separated by commas")
+        raise typer.BadParameter(
+            "--connect or KVBUS_CONNECT has an invalid node address; use tcp://host:port, separated by commas"
+        )
     return address
 
 

@@ -12,7 +12,7 @@ from traceback import extract_tb
 from typing import TYPE_CHECKING, BinaryIO, TextIO, cast
 
 from kvbus.cli.output import EXIT_ERROR, EXIT_INTERRUPTED, print_error, print_os_error, print_stderr
-from kvbus.errors import ConfigError, KvbusError, without_secrets
+from kvbus.errors import ConfigError, KvbusError
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -68,7 +68,7 @@ def one_line_for_each_error() -> Generator[None]:
         if sys.flags.dev_mode:
             raise
         frame = extract_tb(error.__traceback__)[-1]
-        message = " ".join(without_secrets(f"{type(error).__name__}: {error}").split())
+        message = " ".join(f"{type(error).__name__}: {error}".split())
         print_stderr(f"kvbus: this is a bug, please report it: {message} ({frame.filename}:{frame.lineno})")
     else:
         return

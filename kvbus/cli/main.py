@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Any
 
 import typer
@@ -11,7 +10,7 @@ from kvbus import __version__
 from kvbus.cli.connection import choose_key
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.lazy_commands import LazyGroup
-from kvbus.errors import without_secrets
+from kvbus.system.url_text import without_user
 
 _HELP = """A distributed key-value store with AP and CP (Raft) keyspaces.
 
@@ -97,13 +96,13 @@ class _Commands(LazyGroup):
     panels = _PANELS
 
     def invoke(self, ctx: Any) -> Any:
-        """Run a command. A usage error may quote a misplaced password or key, which must not appear."""
+        """Run a command. A usage error may quote a misplaced URL, whose password must not appear."""
         try:
             return super().invoke(ctx)
         except Exception as error:
             # The class of usage errors depends on the version of Typer.
             if isinstance(message := vars(error).get("message"), str):
-                vars(error)["message"] = without_secrets(re.sub(r"(?<=://)\S+(?=@)", "***", message))
+                vars(error)["message"] = " ".join(map(without_user, message.split(" ")))
             raise
 
 

@@ -1,4 +1,7 @@
-"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace][?option=value&…]``) and of node addresses."""
+"""Parsing of cluster URLs (``kvbus://host:port[,host:port…][/keyspace][?option=value&…]``) and of node addresses.
+
+No message quotes its input, because a URL or an address for another system may contain a password.
+"""
 
 from __future__ import annotations
 
@@ -41,17 +44,17 @@ def parse_url(url: str) -> Endpoint:
         ConfigError: The URL is malformed. The message shows the expected form.
     """
     if not url.startswith(_SCHEME):
-        raise ConfigError(f"{url!r} does not start with {_SCHEME}; {_EXAMPLE}")
+        raise ConfigError(f"the URL does not start with {_SCHEME}; {_EXAMPLE}")
     if SIMULATION in url:
         raise ConfigError(
-            f"{url!r} belongs to a simulated cluster, which only from_url can reach during the test and in its "
+            "the URL belongs to a simulated cluster, which only from_url can reach during the test and in its "
             "process; run pytest with --kvbus-mode real"
         )
     location = split_options(url)[0].removeprefix(_SCHEME)
     hosts, _, path = location.partition("/")
     if "/" in path or "?" in location or "#" in location or "@" in hosts:
-        raise ConfigError(f"{url!r} may contain only nodes, a keyspace and options; {_EXAMPLE}")
-    addresses = tuple(f"tcp://{_host_and_port(part.strip(), url)}" for part in hosts.split(","))
+        raise ConfigError(f"the URL may contain only nodes, a keyspace and options; {_EXAMPLE}")
+    addresses = tuple(f"tcp://{_host_and_port(part.strip())}" for part in hosts.split(","))
     return Endpoint(addresses, unquote(path) or DEFAULT_KEYSPACE)
 
 
@@ -71,7 +74,7 @@ def split_options(url: str) -> tuple[str, dict[str, Any]]:
     for part in query.split("&") if separator else ():
         name, _, text = part.partition("=")
         if name in options:
-            raise ConfigError(f"{url!r} sets {name} twice; remove one of them")
+            raise ConfigError(f"the URL sets {name} twice; remove one of them")
         if part == "routing=direct":
             options[name] = text
         elif name == "retry_writes" and text.lower() in _FLAGS:
@@ -79,7 +82,7 @@ def split_options(url: str) -> tuple[str, dict[str, Any]]:
         elif name == "deadline_ms" and re.fullmatch("[0-9]{1,9}", text) and 0 < int(text) <= MAX_DEADLINE_MS:
             options[name] = int(text)
         else:
-            raise ConfigError(f"{url!r} has an unknown or invalid option; {_EXAMPLE}, and add any of {_OPTIONS}")
+            raise ConfigError(f"the URL has an unknown or invalid option; {_EXAMPLE}, and add any of {_OPTIONS}")
     return location, options
 
 
@@ -116,11 +119,11 @@ def _address(text: str) -> str:
     if text.startswith(("ipc://", "inproc://")):
         return text
     if "://" in text and not text.startswith("tcp://"):
-        raise ConfigError(f"{text!r} is not a node address; write it as tcp://host:port, or pass a URL to from_url")
-    return f"tcp://{_host_and_port(text.removeprefix('tcp://'), text)}"
+        raise ConfigError("a node address has another scheme; write it as tcp://host:port, or pass a URL to from_url")
+    return f"tcp://{_host_and_port(text.removeprefix('tcp://'))}"
 
 
-def _host_and_port(part: str, whole: str) -> str:
+def _host_and_port(part: str) -> str:
     if part.startswith("["):
         host, bracket, rest = part.partition("]")
         host += bracket
@@ -128,10 +131,10 @@ def _host_and_port(part: str, whole: str) -> str:
         host, colon, port = part.partition(":")
         rest = colon + port
     if not host.strip("[]"):
-        raise ConfigError(f"{whole!r} has a node without a host; {_EXAMPLE}")
+        raise ConfigError(f"a node address has no host; {_EXAMPLE}")
     if not _HOST.fullmatch(host):
-        raise ConfigError(f"{whole!r} has a host that is neither a name nor an address; {_EXAMPLE}")
+        raise ConfigError(f"a node's host is neither a name nor an IP address; {_EXAMPLE}")
     number = rest[1:] if rest else str(DEFAULT_PORT)
     if (rest and rest[0] != ":") or not (number.isascii() and number.isdigit()) or not 0 < int(number) < 65_536:
-        raise ConfigError(f"{whole!r} has a port that is not from 1 to 65535 (put IPv6 hosts in brackets); {_EXAMPLE}")
+        raise ConfigError(f"a node's port is not from 1 to 65535 (put IPv6 hosts in brackets); {_EXAMPLE}")
     return f"{host}:{number}"

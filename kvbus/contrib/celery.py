@@ -13,9 +13,10 @@ from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 
 from kvbus.client import Client
+from kvbus.client.url import parse_url
 from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
 from kvbus.contrib.outages import through_failover
-from kvbus.errors import ConfigError, TooLarge, without_secrets
+from kvbus.errors import ConfigError, TooLarge
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _ID_BYTES = 16
@@ -50,7 +51,13 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Args:
             include_password: Ignored, because the URL cannot contain a password.
         """
-        return without_secrets(self.url)
+        url: str = self.url
+        try:
+            parse_url(url)
+        except ConfigError:
+            # Celery prints the result before it uses the backend, and an invalid URL may contain a secret.
+            return "kvbus://"
+        return url
 
     def get(self, key: bytes) -> bytes | None:
         """Return a value, or None if there is none.

@@ -134,7 +134,7 @@ def level_clauses(level: str, replicas: ReplicaSet, local_dc: str) -> tuple[Clau
         # Disjoint masks add up to their union. ``Requirement.needed`` relies on disjoint clauses.
         assert sum(replicas.dc_masks.values()) == replicas.owners, "each owner is in exactly one data centre"
         return tuple((mask, majority(mask)) for mask in replicas.dc_masks.values())
-    raise BadRequest(f"cl must be one of {', '.join(LEVELS)}, not {level!r}")
+    raise BadRequest(f"cl must be one of {', '.join(LEVELS)}, not {level[:64]!r}")
 
 
 def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tuple[Clause, ...]:

@@ -92,7 +92,7 @@ class User:
         if name not in keyspaces:
             keyspaces = (await self.describe(fresh=True)).keyspaces
         if name not in keyspaces:
-            raise UnknownKeyspace(f"no keyspace {name!r}; there are: {', '.join(sorted(keyspaces))}")
+            raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(sorted(keyspaces))}")
         return keyspaces[name]
 
     async def capabilities(self, name: str) -> Capabilities:

@@ -30,6 +30,8 @@ KEY_LENGTH = 40
 FIRST_CLIENT = "admin"
 """The name of the client that is created together with the cluster key."""
 _INLINE = "the text in KVBUS_KEY or key"
+_SEPARATOR = re.compile(r"""(?:\\[rn]|\s)++((?=(?:server|public|secret)\s*=\s*["'\[]|$))?""")
+"""It matches each run of spaces once. Its group takes part if a field or the end of the text follows."""
 _CLIENT_FIELDS = ("key", "role", "keyspaces")
 # Permission bits that a secret file must not have. A file that root owns may be readable by its group, because
 # orchestrators mount secrets that way.
@@ -96,6 +98,25 @@ def client_key(path: Path) -> ClientKey:
     return _client_key(path, read_secret(path))
 
 
+def checked_key_path(path: Path) -> Path:
+    """Return the path in a client's setting ``key`` if messages may quote it, because it is certainly not a secret.
+
+    Raises:
+        ConfigError: The setting names no file and does not end like one. The message does not quote it.
+    """
+    if path.suffix == ".key":
+        return path
+    try:
+        path.stat()
+    except (OSError, ValueError) as error:
+        cause = "is in a directory that this user cannot read" if isinstance(error, PermissionError) else "is missing"
+        raise ConfigError(
+            f"the credentials file in KVBUS_KEY or key {cause}; give the path of a file from kvbus keygen, or all of "
+            "that file's contents"
+        ) from None
+    return path
+
+
 def is_inline(setting: str) -> bool:
     """Return whether a client's setting ``key`` holds the contents of a credentials file instead of its path."""
     return re.search(r"""secret\s*=\s*["'\[\\]|secret = """, setting) is not None
@@ -109,7 +130,7 @@ def inline_client_key(text: str) -> ClientKey:
     """
     import tomllib
 
-    lines = re.sub(r"(?:\\[rn]|\s)+(?=(?:server|public|secret)\s*=\s*[\"'\[]|$)", "\n", text.lstrip("\ufeff"))
+    lines = _SEPARATOR.sub(lambda match: match[0] if match[1] is None else "\n", text.lstrip("\ufeff"))
     try:
         return _client_key(_INLINE, tomllib.loads(lines))
     except (ValueError, RecursionError):

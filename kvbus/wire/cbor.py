@@ -150,7 +150,7 @@ def _with_text_keys(fields: dict[str | bytes, object]) -> dict[str, object]:
         except UnicodeDecodeError as error:
             raise CborError("a map key is not UTF-8") from error
         if text in texts:
-            raise CborError(f"duplicate map key {text!r}")
+            raise CborError(f"duplicate map key {text[:64]!r}")
         texts[text] = value
     return texts
 

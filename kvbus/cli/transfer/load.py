@@ -52,7 +52,7 @@ _TRUNCATED = (
     "or pass --partial if you removed records on purpose"
 )
 _TABLES = "CSV and text encoding"
-_URL = re.compile(r"://|:.*@|password=|^[\w.-]+:[0-9]+(/[0-9]*)?$")
+_URL = re.compile(r"://|^[^:]*:.*@|password=|^[\w.-]+:[0-9]+(/[0-9]*)?$")
 """It also matches mistyped URLs, because the error for a missing file would show their passwords."""
 
 

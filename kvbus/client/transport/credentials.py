@@ -21,7 +21,7 @@ from threading import Thread
 
 import zmq
 
-from kvbus.security.key_files import ClientKey, client_key, inline_client_key, is_inline
+from kvbus.security.key_files import ClientKey, checked_key_path, client_key, inline_client_key, is_inline
 
 _PROBE_TIMEOUT_SECONDS = 2.0
 # The signature and the major version. On receiving them, the peer sends its complete greeting.
@@ -67,7 +67,7 @@ class Credentials:
             self._read_key = lambda: inline_key
         elif chosen:
             # Store an absolute path, because the program may change its working directory before it reconnects.
-            self._read_key = partial(client_key, Path(chosen).absolute())
+            self._read_key = partial(client_key, checked_key_path(Path(chosen)).absolute())
         self._servers = 0 if self._read_key is None else len(self._read_key().servers)
         self._attempts = count()
         self._hang_ups: Counter[str] = Counter()

@@ -191,8 +191,8 @@ def test_missing_cluster_location_error_names_both_options(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("address", ["tcp://a", "tcp://:1", "tcp://a:x"])
-def test_a_malformed_address_is_named(address: str) -> None:
-    with pytest.raises(typer.BadParameter, match=f"'{address}' is not a valid node address; use tcp://host:port"):
+def test_a_malformed_address_is_refused(address: str) -> None:
+    with pytest.raises(typer.BadParameter, match="has an invalid node address; use tcp://host:port"):
         addresses(ClusterOptions(connect=address))
 
 

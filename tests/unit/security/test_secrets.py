@@ -1,19 +1,23 @@
-"""Credentials can be given as text, and no message shows a secret, whichever setting it was put into."""
+"""Credentials can be given as text, and no message quotes a setting that can hold a secret."""
 
-import inspect
+import json
 import traceback
 from base64 import b64encode
 from random import Random
+from time import thread_time
 
 import pytest
 from typer.testing import CliRunner
 from zmq.utils import z85
 
 from kvbus import Client
+from kvbus.backup.bucket_errors import diagnose
+from kvbus.backup.stores import open_store
 from kvbus.cli.connection import Target
 from kvbus.cli.main import app
-from kvbus.errors import KvbusError, without_secrets
+from kvbus.errors import BadRequest, ConfigError, KvbusError
 from kvbus.gateway.settings import Address, Settings
+from kvbus.gateway.users import Users
 from kvbus.security.key_files import client_key, inline_client_key, is_inline
 from kvbus.security.new_keys import make_cluster, replace_cluster_key
 
@@ -52,10 +56,13 @@ def test_text_gives_the_same_credentials_as_its_file(tmp_path, line_break):
         lambda text: Client.from_url(f"{URL}?key={text}"),
         lambda text: Client.from_url(f"kvbus://shop:{text}@db"),
         Client,
+        lambda text: Client(f"redis://:{text}@db"),
+        lambda text: open_store(f"s3://shop:{text}@bucket/prefix", {}),
+        lambda text: open_store(f"https://shop:{text}@bucket", {}),
     ],
 )
 def test_error_of_a_client_hides_the_secret(connect):
-    for seed in range(100):
+    for seed in range(200):
         secret, texts = forms(seed)
         for text in texts:
             try:
@@ -65,43 +72,37 @@ def test_error_of_a_client_hides_the_secret(connect):
 
 
 @pytest.mark.parametrize(
-    "words",
+    ("words", "variable"),
     [
-        ["--key", "TEXT", "get", "k", "--connect", "TEXT"],
-        ["get", "k", "--dir", "TEXT"],
-        ["get", "k", "--deadline-ms", "TEXT"],
-        ["check-config", "TEXT"],
-        ["keygen", "shop", "--keys", "TEXT"],
-        ["gateway", "--http", "127.0.0.1:0", "--connect", "127.0.0.1:1", "--users", "TEXT"],
+        (["--key", "TEXT", "get", "k", "--connect", "127.0.0.1:1"], "UNUSED"),
+        (["get", "k", "--connect", "127.0.0.1:1"], "KVBUS_KEY"),
+        (["get", "k", "--connect", "TEXT"], "UNUSED"),
+        (["get", "k"], "KVBUS_CONNECT"),
+        (["load", "redis://:TEXT@127.0.0.1:1/none", "--connect", "127.0.0.1:1"], "UNUSED"),
+        (["restore", "s3://shop:TEXT@bucket", "--connect", "127.0.0.1:1"], "UNUSED"),
     ],
 )
-def test_error_of_a_command_hides_the_secret(words):
-    secret, texts = forms(0)
-    for text in texts:
-        result = CliRunner().invoke(app, [word.replace("TEXT", text) for word in words])
-        assert result.exit_code
-        assert_hidden(secret, result.output)
+def test_error_of_a_command_hides_the_secret(words, variable):
+    for seed in range(8):
+        secret, texts = forms(seed)
+        # The other forms are valid credentials.
+        for text in (texts[1], texts[2], texts[4], texts[5]):
+            result = CliRunner().invoke(app, [word.replace("TEXT", text) for word in words], env={variable: text})
+            assert result.exit_code
+            assert_hidden(secret, f"{result.output} {result.exception}")
 
 
-@pytest.mark.kvbus(mode="sim", nodes=1)
-@pytest.mark.parametrize("option", ["keyspace", "cl", "r", "deadline_ms", "ttl_ms", "ctx"])
-def test_error_of_a_call_hides_the_secret(kvbus_cluster, option):
-    secret, texts = forms(0)
-    for text in texts:
-        with pytest.raises((KvbusError, TypeError)) as raised:
-            kvbus_cluster.client().put("k", "v", **{option: text})
-        assert_hidden(secret, "".join(traceback.format_exception(raised.value)) + repr(vars(raised.value)))
-
-
-@pytest.mark.parametrize("setting", inspect.signature(Client).parameters)
-def test_every_setting_of_a_client_hides_the_secret(setting):
-    secret, texts = forms(0)
-    for text in texts:
-        try:
-            with Client(**{"addresses": "127.0.0.1:1", setting: text}) as client:
-                assert_hidden(secret, repr(client))
-        except (KvbusError, TypeError, ValueError) as error:
-            assert_hidden(secret, "".join(traceback.format_exception(error)))
+@pytest.mark.parametrize("field", ["password", "key"])
+def test_error_of_a_users_file_hides_the_secret(tmp_path, field):
+    (path := tmp_path / "users.toml").touch(0o600)
+    for seed in range(50):
+        secret, texts = forms(seed)
+        for text in (texts[1], texts[2], f"{secret} "):
+            fields = {"password": "p" * 16, field: text}
+            path.write_text("[shop]\n" + "".join(f"{name} = {json.dumps(each)}\n" for name, each in fields.items()))
+            with pytest.raises(ConfigError) as raised:
+                Users.load(path, None, lambda key: Client.from_url(URL, key=key))
+            assert_hidden(secret, "".join(traceback.format_exception(raised.value)))
 
 
 def test_file_in_base64_is_hidden():
@@ -118,16 +119,52 @@ def test_repr_hides_the_secret():
 
 
 @pytest.mark.parametrize(
-    "message",
+    "name", ["locks/{Tenant42}/orders/0f8fad5b-d9cb-469f-a165-70867728950e", "password=1&a://b:c@d"]
+)
+def test_other_errors_quote_their_names(name):
+    assert str(KvbusError(f"{name} is locked")) == f"{name} is locked"
+
+
+def test_missing_credentials_file_is_named(tmp_path):
+    path = tmp_path / "Documents/R&D/kvbus/credentials/shop.key"
+    with pytest.raises(ConfigError) as raised:
+        Client.from_url(URL, key=path)
+    assert str(path) in str(raised.value)
+
+
+def raised_by(call):
+    try:
+        call()
+    except KvbusError as error:
+        return str(error)
+    raise AssertionError("the call has not failed")
+
+
+@pytest.mark.parametrize(
+    "message_for",
     [
-        "there is no file /srv/Anna/projects/shop/deployment/keys/shop.key; copy it there",
-        "'kvbus://[::1]:7400,Db2:7400/carts?routing=x' may contain only nodes",
-        "keys/cluster.key: secret must be a key of 40 characters",
-        'add a table such as [shop] password = "…"',
+        lambda text: BadRequest(f"{text} is wrong; correct it").message,
+        lambda text: raised_by(lambda: inline_client_key(f"a{text}b secret = ")),
+        lambda text: raised_by(lambda: Client.from_url(f"kvbus://{text}@")),
+        lambda text: raised_by(lambda: Client.from_url(URL, key=text)),
+        lambda text: diagnose(OSError(f"non-2xx status code: 400 {text}")).message,
     ],
 )
-def test_other_messages_are_unchanged(message):
-    assert without_secrets(message) == message
+def test_errors_are_short_and_take_linear_time(message_for):
+    units = ["x", "A", " ", "\\n", "://", "secret = ", "<Code>", "password=", "{A"]
+    random = Random(0)
+    for unit in [*units, *("".join(random.sample(units, 2)) for _ in range(10))]:
+        costs = []
+        for size in (5_000, 160_000):
+            started_at = thread_time()
+            assert len(message_for(unit * (size // len(unit)))) <= 4001
+            costs.append(thread_time() - started_at)
+        # A quadratic cost would grow by a factor of 1,024, and take seconds.
+        assert costs[1] < 128 * max(costs[0], 0.002), unit
+
+
+def test_clipped_message_keeps_its_advice():
+    assert str(BadRequest(f"{'x' * 100_000} is wrong; correct it")).endswith("x is wrong; correct it")
 
 
 def test_keygen_names_the_option_when_it_finds_no_credentials(tmp_path, monkeypatch):
