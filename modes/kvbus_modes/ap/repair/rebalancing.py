@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Generator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
@@ -139,13 +140,13 @@ class Rebalancer:
         return [owner for owner in self._other_owners(partition) if owner not in drained_peers]
 
     def _copy_source(self, partition: int) -> NodeIndex | None:
-        """Return the node to copy from. This is the source, or another owner if the source is corrupt or lost."""
+        """Return the node to copy from. This is the source, or the best owner if the source is corrupt or lost."""
         source = source_of(self._topology.state, partition, self._me)
         corrupt = self._progress[partition].corrupt_peers
         if source is not None and source not in corrupt:
             return source
-        reachable = self._links.reachable()
-        intact = [owner for owner in self._other_owners(partition) if reachable >> owner & 1 and owner not in corrupt]
+        # A copy takes long, so a moment of silence must not change its source.
+        intact = [owner for owner in self._links.ranked(self._other_owners(partition), -inf) if owner not in corrupt]
         if not intact:
             # Reads and writes repair corrupt records, so the next round tries all owners again.
             corrupt.clear()

@@ -530,16 +530,16 @@ class Dispatcher:
         request.on_response(NotLeader(leader, self._is_leaderless(request.group_request.group, now)), 0, now, out)
 
     def _relaying_witness(self, request: PendingRequest, now: float) -> NodeIndex | None:
-        """Return a healthy witness if the links to all other owners have failed recently.
+        """Return a healthy witness if it ranks above all other owners.
 
-        No leader transfer can bypass such links. Only the first attempt is relayed, because the witness may fail too.
+        No leader transfer can bypass the links to them. Only the first attempt is relayed, because the witness may fail
+        too.
         """
-        topology, links, group_id = self._topology, self._links, request.group_request.group
-        trusted = mask_of(topology.raft_owners[group_id]) & ~links.marked[Impairment.PROBATION]
-        if request.is_from_peer or request.peer is not None or trusted != 1 << self._me:
+        if request.is_from_peer or request.peer is not None:
             return None
-        witnesses = [voter for voter in topology.raft_voters[group_id] if topology.witnesses >> voter & 1]
-        return next((witness for witness in witnesses if not links.rank(witness, now)), None)
+        best = self._best_targets(self._topology.raft_voters[request.group_request.group], request, now)
+        are_witnesses = not mask_of(best) & ~self._topology.witnesses
+        return best[0] if best and are_witnesses and not self._links.rank(best[0], now) else None
 
     def _relay_as_witness(self, request: PendingRequest, now: float, out: Effects) -> None:
         leader = self._replicas.groups[request.group_request.group].leader
