@@ -1,4 +1,4 @@
-"""The choice of the member that should lead a Raft group. Source: PEER_PROTOCOL.md, "Broken links"."""
+"""The choice of the member that should lead a Raft group."""
 
 from __future__ import annotations
 
