@@ -1,7 +1,7 @@
 """Placement with few replica sets, for ``[cluster] copysets = true``.
 
 Operations share a batch only if they have the same replica set, so fewer sets mean fewer messages and fsyncs. Each data
-centre with its own replication factor N is placed separately, in four steps:
+centre with its own replication factor N is placed separately, in six steps:
 
 1. The nodes form as many *lanes* as possible. Lanes are disjoint sets of N nodes that satisfy the rack rule. The
    largest sets of the previous table remain lanes, so the table is the only state. The other nodes are *spare*. Spare
@@ -10,6 +10,7 @@ centre with its own replication factor N is placed separately, in four steps:
 3. The remaining partitions go to the spare nodes and to the lane members that are below their quotas.
 4. Partitions swap their replica sets until the Raft groups are spread evenly.
 5. The lanes take over a few partitions from the replica sets that overlap.
+6. The changed partitions swap their replica sets until no swap saves a move.
 
 Rules 1, 2 and 5 of :mod:`kvbus.core.placement.table` hold. Unlike there, a join or a leave may also move replicas
 between the other nodes. Epoch 1 is computed and not stored, so the result without a previous table must never change.
@@ -23,6 +24,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
 from functools import partial
+from itertools import combinations
 from math import ceil, floor
 
 from kvbus.core.placement.assignment import Assignment, allow_all
@@ -31,6 +33,8 @@ from kvbus.core.placement.table import Group, PlacedNode, Table, placement_group
 
 _LANE_SURPLUS, _RELIEF = Fraction(1, 20), Fraction(1, 8)
 """The most by which a lane exceeds its quota, and the most that the overlapping replica sets give up for it."""
+_MAX_SWAPPED = 256
+"""The search for swaps is quadratic, and it blocks a node."""
 _Nodes = tuple[int, ...]
 
 
@@ -95,6 +99,7 @@ class _LanePlacement:
         if not self._is_first:
             self._balance_heads()
             self._relieve_overlapping_sets()
+            self._save_moves()
         return self._state
 
     def _empty(self, partitions: int) -> Assignment:
@@ -318,6 +323,24 @@ class _LanePlacement:
         for lane in receivers[: min(floor(len(overlapping) * _RELIEF), len(movable))]:
             movable.remove(partition := max(movable, key=partial(priority, lane)))
             self._reassign(partition, lane)
+
+    def _save_moves(self) -> None:
+        """Let changed partitions swap their nodes while that saves moves. Heads swap only with each other."""
+        holders, before = self._state.holders, [set(nodes) for nodes in self._before]
+
+        def kept(partition: int, other: int) -> int:
+            return len(before[partition].intersection(holders[other]))
+
+        has_swapped = True
+        while has_swapped:
+            has_swapped = False
+            changed = [partition for partition in self._order if before[partition] != set(holders[partition])]
+            for one, other in combinations(changed[:_MAX_SWAPPED], 2):
+                is_same_kind = (one % self._stride == 0) == (other % self._stride == 0)
+                if is_same_kind and kept(one, other) + kept(other, one) > kept(one, one) + kept(other, other):
+                    nodes, has_swapped = list(holders[one]), True
+                    self._reassign(one, list(holders[other]))
+                    self._reassign(other, nodes)
 
     def _reassign(self, partition: int, nodes: Sequence[int]) -> None:
         for node in list(self._state.holders[partition]):

@@ -77,8 +77,9 @@ def test_single_joins_to_30_nodes_and_random_leaves_keep_the_bounds(racks):
         assert sets(table) <= 1.25 * len(members)
     while len(members) > 3:
         table = step(table, members, members := rng.sample(members, len(members) - 1), ratios)
-    assert mean(ratios) <= 2.25
-    assert max(ratios) <= 6
+    assert mean(ratios) <= 2
+    # With two or four racks, a leave can leave a lane without a partner of the right rack, so that several must change.
+    assert max(ratios) <= (4.5 if racks in (2, 4) else 3)
 
 
 @pytest.mark.parametrize("racks", [1, 3])
