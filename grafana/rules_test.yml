@@ -121,6 +121,48 @@ tests:
           - { labels: '{alertname="KvbusMemberRestarting", severity="warning", member="n5"}', value: 1 }
           - { labels: '{alertname="KvbusCannotFlush", severity="warning", instance="n1"}', value: 1 }
 
+  - name: two of three members keep crashing, and only the third remembers it
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="n3"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n1", member="n2", condition="crashing"}', values: "1x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n3", member="n2", condition="crashing"}', values: "0x20" }
+      - { series: 'kvbus_member_condition{job="kv", instance="n3", member="n1", condition="crashing"}', values: "0x20" }
+    promql_expr_test:
+      - eval_time: 5m
+        expr: sum by (alertname, member) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusMemberFlapping", member="n2"}', value: 1 }]
+
+  - name: a new member is scraped only after a quarter of an hour
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="a", node="n1", cluster="blue"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="b", node="n2", cluster="blue"}', values: "_x15 1x5" }
+      - { series: 'kvbus_member_state{job="kv", instance="a", member="n1", state="up"}', values: "1x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="a", member="n2", state="up"}', values: "1x20" }
+    promql_expr_test:
+      - { eval_time: 9m, expr: 'ALERTS{alertstate="firing"}' }
+      - eval_time: 11m
+        expr: sum by (alertname, member) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusMemberNotScraped", member="n2"}', value: 1 }]
+      - { eval_time: 16m, expr: ALERTS }
+
+  - name: a removed machine boots and is still a target
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="a", node="n1", cluster="blue"}', values: "1x20" }
+      - { series: 'kvbus_build_info{job="kv", instance="b", node="n2", cluster="blue"}', values: "1x20" }
+      - { series: 'kvbus_rejected{job="kv", instance="a"}', values: "0x20" }
+      - { series: 'kvbus_rejected{job="kv", instance="b"}', values: "1x20" }
+      - { series: 'kvbus_clock_confirmed{job="kv", instance="b"}', values: "0x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="a", member="n1", state="down"}', values: "0x20" }
+      - { series: 'kvbus_member_state{job="kv", instance="b", member="n1", state="down"}', values: "1x20" }
+    promql_expr_test:
+      - eval_time: 11m
+        expr: sum by (alertname, instance) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusNodeRejected", instance="b"}', value: 1 }]
+
   - name: a link is down between two running members
     interval: 1m
     input_series:

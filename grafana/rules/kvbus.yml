@@ -6,10 +6,10 @@ groups:
   - name: kvbus
     rules:
       # One job may scrape several clusters, and kvbus_build_info identifies each node's cluster. A target that does
-      # not respond keeps its last known cluster.
+      # not respond keeps its last known cluster. A node that the members reject, such as a removed one, has none.
       - record: instance:kvbus_cluster:last
         expr: >-
-          topk by (job, namespace, instance) (1, kvbus_build_info)
+          topk by (job, namespace, instance) (1, kvbus_build_info) unless on (job, namespace, instance) kvbus_rejected == 1
           or on (job, namespace, instance) (instance:kvbus_cluster:last and on (job, namespace, instance) up == 0)
       # The clusters that should respond. A target that is down has no known cluster if its address is new, or if
       # Prometheus was stopped. Such a target may belong to any cluster that its job and namespace had in the last day.
@@ -48,11 +48,13 @@ groups:
           or max by (job, namespace, cluster, member) (label_replace((kvbus_fsync_wait_seconds >= 5)
           * on (job, namespace, instance) group_left (cluster, node) instance:kvbus_cluster:last,
           "member", "$1", "node", "(.*)"))
-      # The conditions that most of a member's peers report.
+      # The conditions that most of a member's peers report. A peer that has seen repeated crashes needs no confirmation.
       - record: job_member_condition:kvbus_member_condition:most
         expr: >-
           avg by (job, namespace, cluster, member, condition) (kvbus_member_condition
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
+          or max by (job, namespace, cluster, member, condition) (label_replace(kvbus_member_condition{condition="crashing"},
+          "condition", "flapping", "", "") * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) == 1
 
       - alert: KvbusNoNodeAnswers
         expr: >-
@@ -107,6 +109,27 @@ groups:
         annotations:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is being stopped and started repeatedly."
           runbook: docs/operations/runbooks.md#kvbusmemberrestarting
+
+      # The alerts about such a member's disk, clock and load cannot fire. Version 0.1.0 did not name its cluster.
+      - alert: KvbusMemberNotScraped
+        expr: >-
+          avg by (job, namespace, cluster, member) (kvbus_member_state{state="up"}
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
+          unless on (job, namespace, cluster, member) label_replace(kvbus_build_info, "member", "$1", "node", "(.*)")
+          unless on (job, namespace) kvbus_build_info{cluster=""}
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.cluster }} is up, but Prometheus does not scrape it."
+          runbook: docs/operations/runbooks.md#kvbusmembernotscraped
+
+      - alert: KvbusNodeRejected
+        expr: kvbus_rejected == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running, but it has been removed or replaced, or the members refuse it."
+          runbook: docs/operations/runbooks.md#kvbusnoderejected
 
       - alert: KvbusLinkDown
         expr: >-
@@ -194,7 +217,7 @@ groups:
           runbook: docs/operations/runbooks.md#kvbusclockwrong
 
       - alert: KvbusClockUnconfirmed
-        expr: kvbus_clock_confirmed == 0
+        expr: kvbus_clock_confirmed == 0 unless kvbus_rejected == 1
         for: 5m
         labels: { severity: warning }
         annotations:

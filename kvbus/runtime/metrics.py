@@ -156,6 +156,13 @@ class NodeCollector(Collector):
             refused.add_metric(labels, count)
         yield refused
         yield CounterMetricFamily("kvbus_links_lost", "Links to peers that went down.", value=node.links.lost_total)
+        yield GaugeMetricFamily(
+            "kvbus_rejected",
+            "1 if this node has been removed or replaced, or if the members refuse it for another reason.",
+            value=node.links.is_refused
+            or not node.topology.member_mask >> node.links.me & 1
+            or node.links.is_removal_confirmed,
+        )
         yield GaugeMetricFamily("kvbus_topology_epoch", "Epoch of this node's topology.", value=node.topology.epoch)
         yield GaugeMetricFamily(
             "kvbus_moving_replicas",

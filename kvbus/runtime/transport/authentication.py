@@ -26,9 +26,10 @@ _KEY_CHARACTERS = 40
 """The length of the public key (in Z85) that begins a ZAP user id. The handshake's serial number follows the key."""
 # A connection that closes before its handshake does not count as rejected, because health checks do that.
 HANDSHAKE_FAILED = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+_WRONG_SERVER_KEY = "wrong server key"
 _REASONS = {
     int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH): "no key",
-    int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC): "wrong server key",
+    int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC): _WRONG_SERVER_KEY,
 }
 _OTHER = "protocol"
 _UNKNOWN = "unknown key"
@@ -136,7 +137,10 @@ class Authenticator:
 
     def handshake_failed(self, port: str, error: int) -> None:
         """Count and log a handshake that libzmq rejected with a protocol error."""
-        self._refuse(port, _REASONS.get(error, _OTHER))
+        reason = _REASONS.get(error, _OTHER)
+        # During a key rotation, the members try one server key after the other.
+        if not (reason == _WRONG_SERVER_KEY and port != "client" and len(self.keys.pairs) > 1):
+            self._refuse(port, reason)
 
     def close(self) -> None:
         """Close the handler socket and the monitors."""

@@ -90,6 +90,7 @@ FAMILIES = {
     "kvbus_job_errors": "counter",
     "kvbus_jobs_missed": "counter",
     "kvbus_moving_replicas": "gauge",
+    "kvbus_rejected": "gauge",
     "kvbus_fault_rules": "gauge",
     "kvbus_fault_lost_frames": "counter",
 }

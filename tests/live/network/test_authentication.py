@@ -188,6 +188,7 @@ def test_key_rotation_under_load_fails_no_operation(tmp_path: Path) -> None:
             for name in cluster.nodes:
                 assert cluster.nodes[name].stop()
                 cluster.start(name)
+                assert [refused(cluster, port, "wrong server key") for port in ("peer", "gossip")] == [0, 0]
             new_keys.drop_old_cluster_keys(keys)
             copyfile(keys / "admin.key", own)
             sleep(SOON_SECONDS)

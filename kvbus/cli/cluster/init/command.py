@@ -17,8 +17,10 @@ from kvbus.cli.cluster.init.templates import (
     set_image,
     write_kubernetes,
     write_monitoring,
+    write_targets,
 )
 from kvbus.cli.output import Output, report_errors, say
+from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
@@ -63,6 +65,12 @@ def init(
             "With --members, they are always written.",
         ),
     ] = False,
+    targets: Annotated[
+        bool,
+        typer.Option(
+            "--targets", help="Rewrite only Prometheus's targets, after you have removed a machine's directory."
+        ),
+    ] = False,
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Write Kubernetes manifests instead of files for machines.")
     ] = False,
@@ -88,6 +96,12 @@ def init(
     """
     if image is not None and not kubernetes:
         raise typer.BadParameter("requires --kubernetes", param_hint="--image")
+    if targets:
+        if members or monitoring or kubernetes or backup_to or insecure or expect_nodes or nodes_per_machine:
+            raise typer.BadParameter("cannot be combined with other options than --dir", param_hint="--targets")
+        with report_errors(Output.TABLE):
+            _rewrite_targets(folder)
+        return
     if members is None:
         if not (monitoring or kubernetes or backup_to is not None):
             raise typer.BadParameter(
@@ -130,6 +144,16 @@ def init(
         if moves_monitoring:
             say(f"The monitoring files have moved to {shell_word(monitoring_folder(folder))}.")
         _print_monitoring(folder)
+
+
+def _rewrite_targets(folder: Path) -> None:
+    from kvbus.cli.cluster.init.scrape_targets import scrape_targets
+
+    path = monitoring_folder(folder) / TARGETS_FILE
+    if not has_own_targets(path.parent):
+        raise ConfigError(f"{path} is missing or was not written by kvbus init; check --dir, or edit your own targets")
+    write_targets(path.parent, scrape_targets(folder))
+    say(f"{shell_word(path)} lists the remaining nodes. Copy it to Prometheus.")
 
 
 def _write_templates(
@@ -219,7 +243,7 @@ def _print_monitoring(folder: Path) -> None:
     directory = monitoring_folder(folder)
     quoted = shell_word(directory)
     if has_own_targets(directory):
-        say(f"{quoted} has the files for Prometheus and Grafana. {TARGETS_FILE} lists the nodes to scrape.")
+        say(f"{quoted} has the files for Prometheus and Grafana. Copy {TARGETS_FILE} to Prometheus after each change.")
     else:
         say(f"{quoted} was left unchanged. For new monitoring files, run: kvbus init --monitoring --dir ANOTHER_DIR")
 
