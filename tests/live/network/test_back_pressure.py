@@ -24,9 +24,9 @@ _MOST_MIB = 600
 
 
 @contextmanager
-def watched_router(host="127.0.0.1", settings=SocketSettings()):  # noqa: B008
+def watched_router(host="127.0.0.1", **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
-    pressure, context = BackPressure(), open_context()
+    pressure, context, settings = BackPressure(), open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
@@ -78,7 +78,7 @@ def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, mon
 def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"PAUSE_SECONDS": 0.01, "_THROTTLE_SECONDS": 60.0, "_MAX_GROWTH_BYTES": 0}.items():
         monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", value)
-    with watched_router(settings=SocketSettings(heartbeat_ms=0)) as (pressure, router, connect):
+    with watched_router(heartbeat_ms=0) as (pressure, router, connect):
         dealer = connect()
         dealer.send(_BODY)
         name, _ = router.recv_multipart(copy=False)
@@ -97,7 +97,7 @@ def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: 
 
 def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:
     batch, batches = zmq.Frame(bytes(1 << 20)), 200
-    with watched_router(settings=SocketSettings(heartbeat_ms=0)) as (pressure, router, connect):
+    with watched_router(heartbeat_ms=0) as (pressure, router, connect):
         light, heavy = connect(), [connect() for _ in range(4)]
         for _ in range(batches):
             for dealer in heavy:
