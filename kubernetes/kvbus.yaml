@@ -84,6 +84,9 @@ spec:
                 export KVBUS_CLUSTER__REJOIN=true
               fi
               if [ -e /keys/cluster.key ]; then export KVBUS_SECURITY__KEYS=/keys; fi
+              if [ -n "$ADOPT_TOKEN" ] && [ -e "$KVBUS_NODE__DATA_DIR/node.json" ]; then
+                kvbus adopt --config /dev/null --token="$ADOPT_TOKEN"
+              fi
               exec kvbus node --config /dev/null
           env:
             - { name: KVBUS_NODE__DATA_DIR, value: /data }
@@ -98,6 +101,10 @@ spec:
             - name: KVBUS_CLUSTER__COPYSETS
               valueFrom:
                 configMapKeyRef: { name: kvbus-placement, key: copysets, optional: true }
+            # Create or change this ConfigMap only while no pod runs, after you have restored all volumes.
+            - name: ADOPT_TOKEN
+              valueFrom:
+                configMapKeyRef: { name: kvbus-adopt, key: token, optional: true }
             # The host * covers IPv4 and IPv6.
             - { name: KVBUS_LISTEN__CLIENT, value: "tcp://*:7400" }
             - { name: KVBUS_LISTEN__PEER, value: "tcp://*:7401" }

@@ -80,6 +80,13 @@ class BucketStore:
         for entry in entries:
             yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
 
+    def changed_at(self, folder: str, name: str) -> float | None:
+        try:
+            entry = self._request(lambda: self._store.head(f"{folder}/{name}"), may_be_missing=True)
+        except FileNotFoundError:
+            return None
+        return entry["last_modified"].timestamp()
+
     def delete(self, folder: str, name: str) -> None:
         with suppress(FileNotFoundError):
             self._request(lambda: self._store.delete(f"{folder}/{name}"), may_be_missing=True)

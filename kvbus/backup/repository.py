@@ -66,6 +66,21 @@ class Repository:
             sequence = max(sequence, self.catalog()[0].next_sequence)
         return sequence
 
+    def check_objects(self, manifest: Manifest) -> None:
+        """Check that the store still has the objects that a backup has written.
+
+        Raises:
+            CorruptBackup: An object is missing.
+        """
+        listed = {name for name, _ in self._store.files(_OBJECTS)}
+        for stored in manifest.objects:
+            # A listing may lag behind the writes.
+            if stored.name not in listed and self._store.changed_at(_OBJECTS, stored.name) is None:
+                raise CorruptBackup(
+                    f"{_OBJECTS}/{stored.name} was deleted during the backup, probably by another backup with --keep; "
+                    "no backup was stored, so run the command again"
+                )
+
     def write_manifest(self, manifest: Manifest) -> None:
         """Store a manifest, which completes its backup."""
         self._store.sync(_OBJECTS)
@@ -154,8 +169,10 @@ class Repository:
     def _delete_unused_objects(self, kept: Collection[Manifest], new: Manifest) -> None:
         referenced = {stored.name for each in kept for stored in each.objects}
         # The age of an object is measured with the store's own clock, because this machine's clock may differ from it.
-        now = dict(self._store.files(_MANIFESTS)).get(new.name + _SUFFIX, 0.0)
+        cutoff = dict(self._store.files(_MANIFESTS)).get(new.name + _SUFFIX, 0.0) - _GRACE_SECONDS
         for name, changed_at in self._store.files(_OBJECTS):
             is_ours = _OBJECT_FILE.fullmatch(name) or name.endswith(PARTIAL_SUFFIX)
-            if is_ours and name not in referenced and changed_at < now - _GRACE_SECONDS:
+            is_unused = is_ours and name not in referenced and changed_at < cutoff
+            # A concurrent backup may have written the object again since the listing.
+            if is_unused and (self._store.changed_at(_OBJECTS, name) or cutoff) < cutoff:
                 self._store.delete(_OBJECTS, name)

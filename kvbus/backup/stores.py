@@ -44,6 +44,10 @@ class FileStore(Protocol):
         """Yield the name of each file in a folder and the Unix time of its last change."""
         ...
 
+    def changed_at(self, folder: str, name: str) -> float | None:
+        """Return the Unix time of a file's last change, or None if the file does not exist."""
+        ...
+
     def delete(self, folder: str, name: str) -> None:
         """Delete a file if it exists."""
         ...
@@ -93,6 +97,12 @@ class DirectoryStore:
                 except FileNotFoundError:
                     # Another backup has renamed its partial file in the meantime.
                     continue
+
+    def changed_at(self, folder: str, name: str) -> float | None:
+        try:
+            return (self._root / folder / name).lstat().st_mtime
+        except FileNotFoundError:
+            return None
 
     def delete(self, folder: str, name: str) -> None:
         (self._root / folder / name).unlink(missing_ok=True)

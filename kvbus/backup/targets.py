@@ -13,11 +13,10 @@ from typing import NamedTuple
 from kvbus.backup.manifest import KeyspaceBackup, Manifest
 from kvbus.backup.steps import AdminRequest, Procedure, Sleep
 from kvbus.backup.survey import Survey, survey_members
+from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.capabilities import default_capabilities
 from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace
 
-REVISION_GAP = 1 << 40
-"""The assumed maximum number of revisions that a cluster issues after its last backup."""
 _DEADLINE_MS = 15_000
 _POLLS, _POLL_SECONDS = 40, 0.25
 
@@ -28,17 +27,6 @@ class Target(NamedTuple):
     name: str
     source: str
     backup: KeyspaceBackup
-
-
-def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
-    """Return a ``rev_base`` above every revision that clients may still hold.
-
-    ``highest`` is the highest revision that is recorded in the backup or in the target keyspace. Clients may hold even
-    higher revisions if the same backup was restored before, into a cluster that has since been lost. The result
-    therefore also grows by one every microsecond, which is faster than a Raft log grows. It stays below 2^53, so that
-    JavaScript clients can represent it exactly.
-    """
-    return max(now_ms * 1000, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
 
 
 def quorums_overlap(settings: Mapping[str, object], replicas: int) -> bool:

@@ -116,7 +116,8 @@ class ChangeRequests:
             member = Member(
                 name=name, client=client, peer=peer, gossip=gossip, dc=dc, rack=rack, weight=_weight(fields)
             )
-            return partial(self._join, member, _text(fields, "voter"), _features(fields), fields.get("keyspaces"))
+            join = partial(self._join, member, _text(fields, "voter"), _features(fields), fields.get("keyspaces"))
+            return partial(_in_lineage, _text(fields, "lineage"), join) if "lineage" in fields else join
         if op == "admin.weigh":
             return partial(changes.set_weight, name=name, weight=_weight(fields))
         assert op == "admin.leave", f"{op} has no handler"
@@ -147,6 +148,12 @@ class ChangeRequests:
         """
         restored = self.with_served_modes(document)
         return document if restored is document else restored.next()
+
+    def finish_adoption(self, lineage: str, now_ms: int, document: Document) -> Document:
+        """Complete the adoption of a restored cluster. See :func:`kvbus.core.topology.changes.finish_adoption`."""
+        keyspaces = self._keyspaces_in(document).values()
+        with_revisions = [each for each in keyspaces if self._installed_modes[each.mode].uses_rev_base]
+        return changes.finish_adoption(document, lineage, with_revisions, now_ms)
 
     def _apply_gated(self, feature: str, change: ChangeFunction, document: Document) -> Document:
         """Apply a change that every member must support."""
@@ -451,6 +458,14 @@ class ChangeRequests:
                 "force-remove them, then try again; nothing was changed",
                 details={"required": len(required), "alive": len(required) - len(unreachable)},
             )
+
+
+def _in_lineage(lineage: str, join: ChangeFunction, document: Document) -> Document:
+    if lineage != document.lineage:
+        raise BadRequest(
+            "the node was adopted with another token than this cluster; set [cluster] join to members of its own copy"
+        )
+    return join(document)
 
 
 def _reserved_spaces(document: Document) -> dict[int, str]:

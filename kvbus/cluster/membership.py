@@ -6,6 +6,7 @@ interruption. The node proposes these changes itself:
 - It registers its voter id, which identifies the Paxos state in its data directory.
 - It takes ownership of the partitions that it has copied, if their quorums allow it (see :mod:`.growth`).
 - It finishes the moves for which it has all data.
+- It completes the adoption of a restored cluster, once it has met all members.
 - It leaves the cluster when it is being decommissioned and holds no more data.
 
 A document's version number is its *epoch*. A *tick* is the input of one step of the node.
@@ -158,6 +159,8 @@ class Membership:
             if is_up and self._paxos.state.document.epoch > 1:
                 self._announce([peer], out)
         if GOSSIP_JOB in tick.jobs or tick.links:
+            if self._readiness.is_adopting():
+                self._propose_adoption(tick.wall_ms)
             self._poll(tick.now, out)
         for removal in self._force_removals.values():
             for peer, _ in tick.links:
@@ -477,9 +480,20 @@ class Membership:
             self._reports, self._awaited_reports = {}, 0
         self._propose_automatic_change(now)
 
+    def _propose_adoption(self, now_ms: int) -> None:
+        """Propose the end of the adoption. It waits for all members, because any image may hold the newest document."""
+        change = partial(self._change_requests.finish_adoption, self._readiness.lineage(), now_ms)
+
+        def apply(document: Document) -> Document | None:
+            return None if self._readiness.unmet_members() else self._apply_if_confirmed(change, document)
+
+        if not (self._is_proposing or self._readiness.unmet_members()):
+            self._is_proposing = True
+            self._paxos.changes.append(Change(apply, self._automatic_change_done))
+
     def _propose_automatic_change(self, now: float) -> None:
         document = self._paxos.state.document
-        if self._is_proposing or document.epoch > self._topology.epoch:
+        if self._is_proposing or document.epoch > self._topology.epoch or self._readiness.is_adopting():
             return
         if (change := self._next_automatic_change(document, now)) is not None:
             self._is_proposing = True

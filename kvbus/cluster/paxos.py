@@ -18,6 +18,12 @@ that document may be out of date. An invalid change is refused after one round, 
 
 A proposer that is preempted by a higher ballot retries after a random backoff. A proposer without a quorum retries
 after one second. An acceptor that cannot write to its disk does not vote, and the round continues without it.
+
+The first document registers no voter ids, which show that an acceptor has not lost its votes. For the cluster's first
+change, each acceptor therefore reports whether it has *met the founders*: every other member has told it that no change
+was in progress, so no vote that it may have lost before then matters. A majority of such acceptors is a quorum. The
+first round still waits for all members, so that the change can register all their ids.
+
 Source: Lamport, Paxos Made Simple (2001).
 """
 
@@ -88,10 +94,18 @@ class Paxos:
     ``save`` writes ``state`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
     document is learned even if it cannot be written, so that the node can still propose and announce changes.
     ``durable_document`` is the newest document on disk. The rest of the node acts only on ``durable_document``, because
-    that document survives a restart.
+    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders.
     """
 
-    def __init__(self, me: NodeIndex, state: PaxosState, save: Callable[[PaxosState], bool], rng: Random) -> None:
+    def __init__(
+        self,
+        me: NodeIndex,
+        state: PaxosState,
+        save: Callable[[PaxosState], bool],
+        rng: Random,
+        has_met_founders: Callable[[], bool] = bool,
+    ) -> None:
+        self._has_met_founders = has_met_founders
         self.state = state
         self.durable_document = state.document
         self.changes: list[Change] = []
@@ -107,6 +121,9 @@ class Paxos:
         self._votes: dict[NodeIndex, str] = {}
         # The voters that could not write their vote in the current phase.
         self._write_failures: list[NodeIndex] = []
+        # The voters among ``_votes`` that have met the founders.
+        self._founding_votes: set[NodeIndex] = set()
+        self._has_timed_out = False
         self._retry_at = 0.0
         self._preemptions = 0
         self._round_seconds = _ROUND_TIMEOUT_SECONDS
@@ -119,6 +136,10 @@ class Paxos:
         self._refusal: BadRequest | None = None
         # The messages that this node has sent to itself.
         self._local_messages: deque[bytes] = deque()
+
+    def is_unchanged(self) -> bool:
+        """Return whether this node has the first document, and neither proposes nor has accepted another one."""
+        return self.state.document.epoch == FIRST_EPOCH and self.state.value is None and self._phase == _IDLE
 
     def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
@@ -149,6 +170,7 @@ class Paxos:
     def poll(self, now: float, send: Send) -> float:
         """Time out expired changes, start a round if one is due, and return the latest time for the next call."""
         has_round_timed_out = self._phase != _IDLE and now >= self._retry_at
+        self._has_timed_out = bool(self.changes) and (self._has_timed_out or has_round_timed_out)
         if self._refusal and (has_round_timed_out or now >= self.changes[0].deadline):
             self._complete_change(self._refusal)
         for change in [each for each in self.changes if now >= each.deadline]:
@@ -193,6 +215,8 @@ class Paxos:
         fields: dict[str, object] = {
             "ballot": ballot, "given": is_granted, "promised": state.promised, "voter": state.voter,
         }  # fmt: skip
+        if state.document.epoch == FIRST_EPOCH and self._has_met_founders():
+            fields["has_met_founders"] = True
         if kind == PROMISE and state.value is not None:
             fields |= {"accepted": state.accepted, "document": json.loads(state.value.encode())}
         self._send(kind, sender, fields, send)
@@ -201,6 +225,8 @@ class Paxos:
         promised = _ballot(fields["promised"])
         if fields["given"]:
             self._votes[sender] = str(fields["voter"])
+            if fields.get("has_met_founders"):
+                self._founding_votes.add(sender)
         elif promised > self._ballot:
             # The next ballot must be higher than the one that preempted this round.
             self._ballot = max(self._ballot, (promised[0], self._me))
@@ -217,7 +243,7 @@ class Paxos:
             self._highest_accepted = max(self._highest_accepted, accepted, key=lambda each: each[0])
         if self._phase == PROMISE:
             self._proposed = self._highest_accepted[1] or self._with_voter_ids(self._next_proposal())
-        if not self.state.document.is_decided_by(self._votes, self._proposed, self._write_failures):
+        if not self._has_quorum():
             return
         if self._phase == ACCEPTED:
             assert self._proposed is not None, "the accept phase begins with a proposal"
@@ -234,6 +260,12 @@ class Paxos:
             self.state.document.check_successor(self._proposed)
             self._proposed_for, self._proposed_in_epoch = self.changes[0], self.state.document.epoch
         self._broadcast(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
+
+    def _has_quorum(self) -> bool:
+        document = self.state.document
+        if self._has_timed_out and 2 * len(self._founding_votes) > len(document.voters()):
+            return True
+        return document.is_decided_by(self._votes, self._proposed, self._write_failures)
 
     def _next_proposal(self) -> Document | None:
         """Return the document that the first pending change produces.
@@ -267,10 +299,13 @@ class Paxos:
 
         The change might only seem so because this node has missed a newer document.
         """
-        # The cluster's first change needs the vote of every member that can write to its disk. If this node has not
-        # voted, that change has not been decided, so the node cannot have missed a document.
-        is_unchanged = self.state.document.epoch == FIRST_EPOCH and self.state.value is None
-        return change.deadline < inf and change is not self._proposed_for and not is_unchanged
+        # Until the founders have met, the first change needs the vote of every member that can write to its disk. If
+        # this node has not voted, that change has not been decided, so the node cannot have missed a document.
+        is_current = self._needs_all_members() and self.state.value is None
+        return change.deadline < inf and change is not self._proposed_for and not is_current
+
+    def _needs_all_members(self) -> bool:
+        return self.state.document.epoch == FIRST_EPOCH and not self._has_met_founders()
 
     def _with_voter_ids(self, after: Document | None) -> Document | None:
         """Register the responders' voter ids in the first change, so that later changes need only a majority."""
@@ -290,8 +325,8 @@ class Paxos:
         silent = [document.entries[node].member.name for node in missing if node not in self._write_failures]
         write_failures = [document.entries[node].member.name for node in missing if node in self._write_failures]
         needed, fix = "a majority", ""
-        if document.epoch == 1:
-            needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
+        if self._needs_all_members() or (document.epoch == FIRST_EPOCH and 2 * len(missing) < len(document.voters())):
+            needed, fix = "all members, as it is the first one and they have not all met", " (start it, or upgrade it)"
             if len(silent) > 1 and 2 * len(silent) >= len(document.voters()):
                 fix = " (too many to force-remove: start or upgrade them, with empty data directories if necessary)"
             elif len(silent) > 1:
@@ -308,6 +343,7 @@ class Paxos:
 
     def _broadcast(self, kind: int, fields: Mapping[str, object], send: Send) -> None:
         self._phase, self._votes, self._write_failures = PROMISE if kind == PREPARE else ACCEPTED, {}, []
+        self._founding_votes.clear()
         for node in self.state.document.voters():
             self._send(kind, node, {"ballot": self._ballot, **fields}, send)
 

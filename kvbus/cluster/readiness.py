@@ -11,6 +11,7 @@ its own connections, so the restarted node is of no use to a quorum until its pe
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
 from kvbus.core.links import Links
@@ -25,6 +26,8 @@ _INBOUND_WAIT_SECONDS = 60.0
 
 Kubernetes caches DNS records for up to 30 s.
 """
+_DIVERGENCE_SECONDS = 5.0
+"""How long a peer's report of its divergence holds. The peer repeats it in answer to a hello, every 2 s."""
 
 
 class Readiness:
@@ -35,9 +38,20 @@ class Readiness:
         links: The node's links.
         is_rebuilding: An earlier process began to rebuild the data directory and did not finish.
         is_copy: The data directory is a copy that no peer has accepted yet.
+        lineage: Returns the node's lineage (see :mod:`kvbus.cluster.lineage`).
     """
 
-    def __init__(self, topology: Topology, links: Links, *, is_rebuilding: bool = False, is_copy: bool = False) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        links: Links,
+        *,
+        is_rebuilding: bool = False,
+        is_copy: bool = False,
+        lineage: Callable[[], str] = str,
+    ) -> None:
+        self.lineage = lineage
+        self._diverged_until: dict[int, float] = {}
         self._topology = topology
         self._links = links
         self._is_copy = is_copy
@@ -84,6 +98,23 @@ class Readiness:
         if foreign := self._foreign_peers & self._others():
             self._check_cluster(foreign)
 
+    def record_diverged_peers(self, tick: Tick) -> None:
+        """Update the peers that stay apart from the cluster because their CP data has diverged."""
+        reported = [peer for peer in range(tick.diverged_peers.bit_length()) if tick.diverged_peers >> peer & 1]
+        self._diverged_until |= dict.fromkeys(reported, tick.now + _DIVERGENCE_SECONDS)
+        for peer in tick.inbound_peers:
+            self._diverged_until.pop(peer, None)
+        recent = sum(1 << peer for peer, until in self._diverged_until.items() if tick.now < until)
+        self._links.diverged_peers = recent & ~self._links.reachable()
+
+    def is_adopting(self) -> bool:
+        """Return whether the node has been adopted, and must not serve until its cluster has completed the adoption."""
+        return self._topology.state.awaits_adoption(self.lineage())
+
+    def unmet_members(self) -> NodeMask:
+        """Return the members that have not accepted this process, or that have a newer topology."""
+        return self._others() & ~self._accepted_by | self.peers_ahead()
+
     def _check_cluster(self, foreign: NodeMask) -> None:
         """Stop serving if more peers belong to another cluster than to this node's own.
 
@@ -120,7 +151,7 @@ class Readiness:
         """
         others, ahead = self._others(), self.peers_ahead()
         if self.is_rebuilding:
-            return not ahead and self._is_accepted_by_every_majority(others)
+            return not ahead and self._is_accepted_by_every_majority(others & ~self._links.diverged_peers)
         if self._is_copy and others and not self._accepted_by:
             # The copy may be outdated. Only a peer knows whether this node has run since the copy was made.
             return False

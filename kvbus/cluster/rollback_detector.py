@@ -32,6 +32,8 @@ class RollbackDetector:
         peers: The stored position of each peer, by name.
         synced_lsn: Returns the newest LSN that survives a power failure.
         loss: The evidence of a loss whose rebuild has not finished.
+        unchecked_since_ms: The time of the earliest start after which the node has not met all members, or 0. If the
+            node has gone back in time, it has done so before that start.
 
     Attributes:
         starts: The history. It begins again with each rebuild, because the rebuild repairs all earlier losses.
@@ -44,10 +46,12 @@ class RollbackDetector:
         peers: Mapping[str, Position] | None = None,
         synced_lsn: Callable[[], int] = int,
         loss: str = "",
+        unchecked_since_ms: int = 0,
     ) -> None:
         self.starts = tuple(starts)
         self.peers = dict(peers or {})
         self.loss = loss
+        self.unchecked_since_ms = unchecked_since_ms
         self._synced_lsn = synced_lsn
         # The peers whose latest position of this node is in the history.
         self._confirmed_by: set[str] = set()
@@ -56,6 +60,10 @@ class RollbackDetector:
     def position(self) -> Position | None:
         """This node's current position, or None if it keeps no history."""
         return self.starts[-1]._replace(lsn=self._synced_lsn()) if self.starts else None
+
+    def restored_at_ms(self) -> int:
+        """Return a time before which this node has accepted no write since it went back, or 0 if it has no loss."""
+        return self.unchecked_since_ms if self.loss else 0
 
     def check(self, peer: str, seen: Position) -> bool:
         """Return whether this node still has everything that it had when ``peer`` saw it. If not, set ``loss``."""

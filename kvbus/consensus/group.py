@@ -132,6 +132,7 @@ class Group:
         # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
         self._vote_delay = 0.0
         self._connected = connected
+        self._abstainers: Sequence[NodeIndex] = ()
         # It becomes -inf as soon as the group has a leader.
         self._unanimous_until = now + _UNANIMOUS_ELECTIONS * timing.election_seconds
         # The read index and the tokens of the reads that a quorum has confirmed and that wait for entries to apply.
@@ -148,13 +149,19 @@ class Group:
         """
         peers = tuple(member for member in members if member != self.me)
         if set(peers) != set(self._peers):
-            self._peers, self._member_count = peers, len(members)
+            self._peers, self._member_count, self._abstainers = peers, len(members), ()
             self._abandon_election()
             if self.leader_state is not None:
                 self.leader_state.set_followers(peers, now)
                 for peer in peers:
                     self._send_append(peer, output, send_if_empty=True)
         self._member_position = list(members).index(self.me)
+
+    def set_abstainers(self, nodes: NodeMask) -> None:
+        """Set the members that abstain (see :mod:`.quorum`), until the members change."""
+        self._abstainers = [peer for peer in self._peers if nodes >> peer & 1]
+        if self.leader_state is not None:
+            self.leader_state.set_abstainers(self._abstainers)
 
     def stop(self, now: float, output: Output) -> None:
         """Stop participating in the group, because another node has replaced this replica."""
@@ -541,7 +548,7 @@ class Group:
         if not self.log.is_complete:
             # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
             self._abandon_election()
-        elif self._votes.add_vote(voter, is_learner):
+        elif self._votes.add_vote(voter, is_learner, self._abstainers):
             if self.role is not Role.PRE_CANDIDATE:
                 self._become_leader(now, output)
             elif now >= self._unanimous_until or self._has_all_connected_votes():
@@ -567,6 +574,7 @@ class Group:
         except ReadOnly:
             self._become_follower(now, None, output)
             return
+        leader_state.set_abstainers(self._abstainers)
         self.role, self.leader_state, self.leader = Role.LEADER, leader_state, self.me
         self._unanimous_until, self._vote_delay = -inf, 0.0
         output.leader_changes += 1

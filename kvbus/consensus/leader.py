@@ -137,6 +137,8 @@ class LeaderState:
         # the loss and must not promote the leader.
         self.learner_generation = log.learner_generation
         self.progress = {peer: Progress(self.noop_index, now + round_trip_seconds) for peer in peers}
+        # The positions of the members that abstain. The leader has position 0, and ``progress`` follows.
+        self._abstainers: Sequence[int] = ()
         self.round = 0
         # An upper bound of the followers' match indexes.
         self._highest_match_index = 0
@@ -159,8 +161,13 @@ class LeaderState:
         """Change the set of followers. The log of a new follower is unknown and must be probed."""
         previous = self.progress
         self.progress = {peer: previous.get(peer) or Progress(self._log.last_index + 1, now) for peer in peers}
+        self._abstainers = ()
         if self.transfer_target not in self.progress:
             self.transfer_target = None
+
+    def set_abstainers(self, peers: Sequence[NodeIndex]) -> None:
+        """Set the followers that abstain (see :mod:`.quorum`), until the followers change."""
+        self._abstainers = [position for position, peer in enumerate(self.progress, 1) if peer in peers]
 
     def begin_transfer(self, target: NodeIndex, deadline: float) -> None:
         """Record the start of a leader transfer. Congestion can extend it beyond ``deadline``."""
@@ -262,7 +269,7 @@ class LeaderState:
             matches.append(follower.match_index)
             if follower.learner_generation:
                 has_learner = True
-        index = quorum_value(matches, self._learner_flags() if has_learner else ())
+        index = quorum_value(matches, self._learner_flags() if has_learner else (), self._abstainers)
         return index if index >= self.noop_index else 0
 
     def quorum_contact_at(self, now: float) -> float:
@@ -272,7 +279,7 @@ class LeaderState:
         by the link's delay, because newer responses may be queued.
         """
         times = [follower.responded_at + self._delays.get(peer, 0.0) for peer, follower in self.progress.items()]
-        return min(now, quorum_value([now, *times], self._learner_flags()))
+        return min(now, quorum_value([now, *times], self._learner_flags(), self._abstainers))
 
     def record_response(self, peer: NodeIndex, learner_generation: int, now: float) -> Progress | None:
         """Record a response from ``peer``, and return its progress, or None if the response is stale.
@@ -421,7 +428,9 @@ class LeaderState:
         return tuple([log.term_at(index) for index in range(first, first + len(entries))]), tuple(entries)
 
     def _confirmed_round(self) -> int:
-        return quorum_value([self.round, *[each.round for each in self.progress.values()]], self._learner_flags())
+        return quorum_value(
+            [self.round, *[each.round for each in self.progress.values()]], self._learner_flags(), self._abstainers
+        )
 
     def _learner_flags(self) -> list[bool]:
         return [

@@ -3,6 +3,9 @@
 A *learner* is a replica that may have lost votes and entries, because its data directory is new, emptied or restored
 from an older copy. A quorum is either a majority of the members that consists only of voters, or all members. A new
 group can therefore bootstrap, but emptied replicas cannot decide anything while the others are unavailable.
+
+A member whose log contradicts the group's *abstains*: it stays apart until the operator empties it. It then has nothing
+to contribute, so "all members" already leaves it out, provided that the others are a majority.
 """
 
 from __future__ import annotations
@@ -13,16 +16,18 @@ from typing import TypeVar
 _Number = TypeVar("_Number", int, float)
 
 
-def quorum_value(values: Sequence[_Number], learners: Sequence[bool]) -> _Number:
+def quorum_value(values: Sequence[_Number], learners: Sequence[bool], abstainers: Sequence[int] = ()) -> _Number:
     """Return the highest value that a quorum has reached.
 
-    Both arguments have one item per member, but ``learners`` may be empty if all members are voters.
+    ``values`` and ``learners`` have one item per member, but ``learners`` may be empty if all members are voters.
+    ``abstainers`` lists the positions of the members that abstain.
     """
     majority_offset = len(values) // 2
     if True not in learners:
         return sorted(values)[~majority_offset]
     voters = sorted((value for value, is_learner in zip(values, learners, strict=True) if not is_learner), reverse=True)
-    on_all_members = min(values)
+    others = [value for position, value in enumerate(values) if position not in abstainers]
+    on_all_members = min(others if len(others) > majority_offset else values)
     return max(on_all_members, voters[majority_offset]) if len(voters) > majority_offset else on_all_members
 
 
@@ -34,11 +39,12 @@ class VoteTally:
         # Maps each member that granted its vote to whether that member is a learner.
         self._granted: dict[int, bool] = {}
 
-    def add_vote(self, member: int, is_learner: bool) -> bool:
-        """Count a member's vote, and return whether the candidate now has a quorum."""
+    def add_vote(self, member: int, is_learner: bool, abstainers: Sequence[int] = ()) -> bool:
+        """Count a member's vote, and return whether the candidate has a quorum while ``abstainers`` abstain."""
         self._granted[member] = is_learner
         voters = sum(not each for each in self._granted.values())
-        return 2 * voters > self._member_count or len(self._granted) == self._member_count
+        has_all = len({*self._granted, *abstainers}) == self._member_count
+        return 2 * (len(self._granted) if has_all else voters) > self._member_count
 
     def has_granted(self, member: int) -> bool:
         """Return whether the member has granted its vote."""

@@ -167,6 +167,8 @@ class Links:
         self.is_refused = False
         # True if this node stays apart from all peers, to preserve committed writes that they have lost.
         self.is_diverged = False
+        # The peers that stay apart for that reason. No rebuild waits for them.
+        self.diverged_peers: NodeMask = 0
         # The peers that have accepted this node since it started.
         self._accepted_by: NodeMask = 0
         self._has_left = False

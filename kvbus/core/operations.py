@@ -215,7 +215,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         "admin",
         (
             *("name", "client", "peer", "gossip", "dc", "rack", "weight", "voter"),
-            *("cluster", "leader_dc", "keyspaces", "features"),
+            *("cluster", "leader_dc", "keyspaces", "features", "lineage"),
         ),
     ),
     "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "cancel", "preview")),

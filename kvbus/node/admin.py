@@ -370,7 +370,7 @@ class AdminRequests:
     def _require_current_modes(self, tick: Tick) -> None:
         links = self._node.links
         # A backup is the only way to save the data of a node that has diverged.
-        if tick.is_stopping or self._admission.is_draining or (links.rejected_reason and not links.is_diverged):
+        if tick.is_stopping or self._admission.is_closed or (links.rejected_reason and not links.is_diverged):
             raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
         if self._admission.is_starting or tick.topology_changed or tick.is_rebuilding:
             # The modes have not processed this tick yet, so their view of the replicas is out of date.

@@ -6,6 +6,7 @@ condition                                              outcome
 The node is starting.                                  The request is queued for up to two seconds.
 The keyspace is frozen by a switch of modes.           The request is held until the freeze ends.
 The node is stopping, is leaving or was not accepted.  ``ShuttingDown``
+The node's adoption is not complete.                   ``ShuttingDown``
 Another member does not support the operation.         ``Unsupported``
 The keyspace was dropped after the request's parsing.  ``UnknownKeyspace``
 A scan asks for an order that it cannot have.          ``BadRequest``
@@ -38,7 +39,7 @@ class Admission:
     Attributes:
         is_starting: True until the links to the peers are up. Without its peers, the node could report a key as absent
             although other replicas have it.
-        is_draining: True if the node is about to leave the cluster, so that clients must use other nodes.
+        is_closed: True if the node is about to leave the cluster or is being adopted, so that it serves no clients.
         unsupported: The error message for each operation or option that is rejected because a member runs an older
             version.
     """
@@ -57,7 +58,7 @@ class Admission:
         self._clock = clock
         self._gate = gate
         self.is_starting = True
-        self.is_draining = False
+        self.is_closed = readiness.is_adopting()
         self.unsupported: Mapping[str, str] = {}
         self._startup_deadline = inf
         # The requests that arrived during start-up, and their deadlines. All three are empty afterwards.
@@ -69,7 +70,7 @@ class Admission:
         """Return ``tick`` with the requests and scans that the modes should run now. Queue or reject the others."""
         if self.is_starting:
             tick = self._queue_during_startup(tick, out)
-        if tick.is_stopping or self.is_draining or self._links.rejected_reason:
+        if tick.is_stopping or self.is_closed or self._links.rejected_reason:
             return self._reject_all(tick, out)
         if self.unsupported and tick.requests:
             tick = self._reject_unsupported(tick, out)
@@ -79,7 +80,7 @@ class Admission:
 
     def is_serving(self, tick: Tick) -> bool:
         """Return whether the node is in a state in which it neither queues nor rejects all requests."""
-        return not (self.is_starting or tick.is_stopping or self.is_draining or self._links.rejected_reason)
+        return not (self.is_starting or tick.is_stopping or self.is_closed or self._links.rejected_reason)
 
     def pass_gate(self, tick: Tick, out: Effects) -> Tick:
         """Hold or release the requests for a keyspace that is being switched. Call this before :meth:`admit`."""
@@ -187,7 +188,11 @@ class Admission:
         return admitted
 
     def _reject_all(self, tick: Tick, out: Effects) -> Tick:
-        reason = "the node is stopping" if tick.is_stopping else "the node is leaving the cluster"
+        reason = "the node is leaving the cluster"
+        if tick.is_stopping:
+            reason = "the node is stopping"
+        elif self._readiness.is_adopting():
+            reason = "the adopted cluster is waiting for all its members"
         error = ShuttingDown(f"{self._links.rejected_reason or reason}; try another node")
         for columns in tick.requests:
             reject(columns, error, out)

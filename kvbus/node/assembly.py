@@ -136,7 +136,9 @@ def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
 def _rollback_detector(identity: NodeIdentity, engine: Engine) -> RollbackDetector:
     """Create the detector. With an engine that does not know its synced LSN, peers can notice only lost starts."""
     synced_lsn = (lambda: engine.synced_lsn) if isinstance(engine, SyncingEngine) else (lambda: 0)
-    return RollbackDetector(identity.starts, identity.peer_positions, synced_lsn, identity.loss)
+    return RollbackDetector(
+        identity.starts, identity.peer_positions, synced_lsn, identity.loss, identity.unchecked_since_ms
+    )
 
 
 def _context(
@@ -240,6 +242,7 @@ def _hello(config: NodeConfig, topology: Topology, identity: NodeIdentity, featu
         rebuilt_in=identity.rebuilt_in,
         former_ids=identity.former_ids,
         features=features,
+        lineage=identity.lineage,
     )
 
 
@@ -350,7 +353,14 @@ def assemble(
     keyspaces = dict(config.keyspaces)
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
-    readiness = Readiness(topology, links, is_rebuilding=context.is_rebuilding, is_copy=context.is_copy)
+
+    def lineage() -> str:
+        # The handshake is created after the modes.
+        return handshake.lineage
+
+    readiness = Readiness(
+        topology, links, is_rebuilding=context.is_rebuilding, is_copy=context.is_copy, lineage=lineage
+    )
     rollbacks = _rollback_detector(identity, engine)
 
     def is_history_confirmed() -> bool:
@@ -382,11 +392,16 @@ def assemble(
         is_time_disputed=is_time_disputed,
         take_shutdown_state=take_shutdown_state,
         reserved_votes=reserved_votes or ReservedVotes(),
+        is_adopting=readiness.is_adopting,
+        restored_at_ms=rollbacks.restored_at_ms,
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, _features(registry))
     agreements = _agreements(config, topology)
-    handshake = Handshake(
+    rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
+    paxos_state = paxos_state or PaxosState(document=topology.state, voter="")
+    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders)
+    handshake: Handshake = Handshake(
         hello,
         topology.index,
         identity.known_peers,
@@ -396,14 +411,15 @@ def assemble(
         agreements=agreements,
         rollbacks=rollbacks,
         is_diverged=links.is_diverged,
+        has_met_founders=identity.has_met_founders,
+        is_unchanged=paxos.is_unchanged,
     )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
     wait_queue = PerKeyWaitQueue(config.limits.pending_ops, metrics)
-    rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     membership = Membership(
         context,
-        paxos=Paxos(me, paxos_state or PaxosState(document=topology.state, voter=""), save, rng),
+        paxos=paxos,
         rng=rng,
         modes=registry.modes,
         change_requests=_change_requests(config, identity, context, feature_gate, registry),

@@ -20,6 +20,7 @@ from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
+from kvbus.node.adoption import lists_new_addresses, with_file_addresses
 from kvbus.node.assembly import Assembly, has_keys, layout, with_layout
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
@@ -30,9 +31,10 @@ from kvbus.ports.engine import Engine
 from kvbus.ports.raft_log import HardState, ReservedVotes
 from kvbus.wire.handshake import Handshake
 
-Join = Callable[[Sequence[str], str], tuple[Document, str]]
+Join = Callable[[Sequence[str], str, str], tuple[Document, str]]
 """Asks one of the members at the given client addresses to admit this node.
 
+The further arguments are the node's voter id and its lineage, both of which may be empty.
 Returns the topology document that includes the node, and the node's voter id. An existing voter id is kept.
 """
 Log = Callable[[str, dict[str, object]], object]
@@ -77,8 +79,12 @@ class DataDirectory:
             config = with_layout(config, stored.layout)
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(must_exist=stored is not None and stored.is_topology_saved), ""
+        lineage, stored_document = "" if stored is None else stored.lineage, document
+        if document is not None and document.awaits_adoption(lineage):
+            document = with_file_addresses(document, config)
+        is_readdressed = document is not stored_document
         if join is not None and (addresses := _members_to_contact(config, document)):
-            received, voter = join(addresses, self._topology_file.voter)
+            received, voter = join(addresses, self._topology_file.voter, lineage)
             document = received if document is None or received.epoch > document.epoch else document
         self.config = config if document is None else config.with_topology(document)
         self._reserved_space = ReservedSpace(disk)
@@ -89,6 +95,8 @@ class DataDirectory:
         )
         self.topology = topology_of(self.config, document)
         self.paxos_state = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
+        if is_readdressed:
+            self.paxos_state = PaxosState(document=self.topology.state, voter=self.paxos_state.voter)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
             # ``paxos_state`` retains the agreed document with the wrong modes, so that the node proposes a corrected
             # document.
@@ -102,7 +110,7 @@ class DataDirectory:
         if voter and not self.identity.copy_of:
             self.paxos_state = replace(self.paxos_state, voter=voter)
         # A copy stores its new voter id at once, because a later start may no longer know that the directory is a copy.
-        if voter or (self.identity.copy_of and self._topology_file.voter):
+        if voter or is_readdressed or (self.identity.copy_of and self._topology_file.voter):
             self.save_topology(self.paxos_state)
         elif self._topology_file.voter:
             self._record_topology_saved()
@@ -159,14 +167,18 @@ class DataDirectory:
             self._identity_file.save(replace(updated, epoch_range_start=None))
             self.identity = updated
 
-    def record_start(self, engine: Engine, start_id: int) -> None:
+    def record_start(self, engine: Engine, start_id: int, wall_ms: int) -> None:
         """Add this start to the node's history. Call this before the node is assembled on the recovered ``engine``.
 
         Raises:
             OSError: The disk is full or failing.
         """
         positions = self.positions_file.load(self.identity.peer_positions)
-        self.identity = replace(self.identity.with_start(start_id, engine.recovered_lsn), peer_positions=positions)
+        self.identity = replace(
+            self.identity.with_start(start_id, engine.recovered_lsn),
+            peer_positions=positions,
+            unchecked_since_ms=self.identity.unchecked_since_ms or max(wall_ms, 1),
+        )
         self._save_identity()
         if self.identity.loss:
             self._log("rolled_back", {"reason": self.identity.loss})
@@ -274,7 +286,11 @@ class DataDirectory:
 
 
 def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequence[str]:
-    """Return the client addresses of the members to contact before this node starts."""
+    """Return the client addresses of the members to contact before this node starts.
+
+    Raises:
+        ConfigError: The file gives all members new addresses, so the recorded ones may be those of another copy.
+    """
     if document is None:
         return config.join
     node = document.named(config.name)
@@ -285,6 +301,13 @@ def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequen
     if (recorded.client, recorded.peer, recorded.gossip) == (configured.client, configured.peer, configured.gossip):
         return ()
     others = [document.entries[each].member.client for each in document.current_members() if each != node]
+    listed = [member.name for member in config.members if document.named(member.name) is not None]
+    if len(listed) > 1 and lists_new_addresses(config, document) == listed:
+        raise ConfigError(
+            f"the configuration gives all members other addresses than those that {config.data_dir} records. If the "
+            "whole cluster was restored or copied, run on every node: kvbus adopt --config FILE --token WORD. To move "
+            "only this node, replace [cluster] initial_members with join and the address of a running member"
+        )
     return config.join or [client for client in others if not is_wildcard(client)]
 
 

@@ -132,6 +132,12 @@ class NodeIdentity:
     """The evidence that the cluster has replaced committed CP writes of this directory. It is never cleared."""
     votes: Mapping[int, HardState] = field(default_factory=dict[int, HardState])
     """The last term and vote of each Raft group that a full commit log has refused."""
+    lineage: str = ""
+    """See :mod:`kvbus.cluster.lineage`."""
+    has_met_founders: bool = False
+    """See :mod:`kvbus.cluster.paxos`. A copied directory resets it, as it does its voter id."""
+    unchecked_since_ms: int = 0
+    """See :class:`kvbus.cluster.rollback_detector.RollbackDetector`."""
 
     def find_loss(self, lsn: int) -> str:
         """Describe the loss if the log ends at ``lsn``, before an LSN that this file records. Else return nothing."""
@@ -163,6 +169,9 @@ class NodeIdentity:
             starts=handshake.rollbacks.starts,
             peer_positions=dict(handshake.rollbacks.peers),
             loss=handshake.rollbacks.loss,
+            unchecked_since_ms=handshake.rollbacks.unchecked_since_ms,
+            lineage=handshake.lineage,
+            has_met_founders=handshake.has_met_founders,
         )
 
 
@@ -211,15 +220,7 @@ class IdentityFile:
                     f"its own data directory. {RECOVERY_ADVICE}"
                 )
             identity = self._new_identity(cluster, name, layout, wall_ms)
-        if identity.cluster != cluster:
-            raise ConfigError(
-                f"{self._display_path} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
-                "correct [cluster] name or [node] data_dir"
-            )
-        if identity.name != name:
-            raise ConfigError(
-                f"{self._display_path} belongs to node {identity.name!r}, not {name!r}; correct [node] name or data_dir"
-            )
+        self.check_owner(identity, cluster, name)
         if identity.layout != layout:
             raise ConfigError(
                 f"{self._display_path} was created for {identity.layout}, not for {layout}; restore [cluster] "
@@ -247,6 +248,8 @@ class IdentityFile:
                 copy_of=identity.copy_of or identity.incarnation,
                 rebuilt_in=0,
             )
+        if started.copy_of:
+            started = replace(started, has_met_founders=False)
         clock_incarnation, past_ms = divmod(wall_ms - _YEAR_2025_MS, _INTERVAL_MS)
         if started.incarnation - clock_incarnation == MAX_INCARNATIONS_AHEAD:
             # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and
@@ -260,6 +263,18 @@ class IdentityFile:
         started = replace(started, stamp=self._disk.restamp())
         self.save(replace(started, epoch_range_start=None))
         return started
+
+    def check_owner(self, identity: NodeIdentity, cluster: str, name: str) -> None:
+        """Raise ``ConfigError`` unless ``identity`` is that of the node ``name`` in ``cluster``."""
+        if identity.cluster != cluster:
+            raise ConfigError(
+                f"{self._display_path} belongs to cluster {identity.cluster!r}, not {cluster!r}; "
+                "correct [cluster] name or [node] data_dir"
+            )
+        if identity.name != name:
+            raise ConfigError(
+                f"{self._display_path} belongs to node {identity.name!r}, not {name!r}; correct [node] name or data_dir"
+            )
 
     def record_keyspaces(
         self,
@@ -345,6 +360,9 @@ class IdentityFile:
             **({"loss": identity.loss} if identity.loss else {}),
             **({"divergence": identity.divergence} if identity.divergence else {}),
             **({"votes": [[group, *state] for group, state in identity.votes.items()]} if identity.votes else {}),
+            **({"lineage": identity.lineage} if identity.lineage else {}),
+            **({"met_founders": True} if identity.has_met_founders else {}),
+            **({"unchecked_since_ms": identity.unchecked_since_ms} if identity.unchecked_since_ms else {}),
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -403,6 +421,9 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             },
             loss=str(fields.get("loss", "")),
             divergence=str(fields.get("divergence", "")),
+            lineage=str(fields.get("lineage", "")),
+            has_met_founders=bool(fields.get("met_founders", False)),
+            unchecked_since_ms=_unsigned(fields.get("unchecked_since_ms", 0), 64),
             votes={
                 group: HardState(term, vote) for group, term, vote in cast("list[list[int]]", fields.get("votes", []))
             },

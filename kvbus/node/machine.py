@@ -347,6 +347,8 @@ class Node:
             self.links.record_removal()
         for reason in tick.fencing_reasons:
             self.links.record_rejection(reason)
+        if tick.diverged_peers or self.links.diverged_peers:
+            self._readiness.record_diverged_peers(tick)
         if tick.links or tick.inbound_peers or tick.foreign_peers or tick.is_rebuilding:
             self._readiness.record_handshakes(tick)
             self._update_unsupported()
@@ -401,7 +403,7 @@ class Node:
     def _step_membership(self, membership: Membership, tick: Tick, out: Effects) -> Tick:
         epoch, member_count = self.topology.epoch, len(self.topology.members)
         membership.step(tick, out)
-        self._admission.is_draining = membership.is_draining
+        self._admission.is_closed = membership.is_draining or self._readiness.is_adopting()
         if self.topology.epoch == epoch:
             return tick
         tick = tick.replace(topology_changed=True)
@@ -548,6 +550,12 @@ class Node:
             reasons["stopping"] = "the node is stopping"
         if self.links.rejected_reason:
             reasons["not_accepted"] = self.links.rejected_reason
+        if self._readiness.is_adopting():
+            names = ", ".join(self.topology.names(self._readiness.unmet_members())) or "all members to meet each other"
+            reasons["adopting"] = (
+                f"the adopted cluster is waiting for {names}; run kvbus adopt with the same token on every member and "
+                "start it, or start a member that has no snapshot with an empty data directory"
+            )
         if not self._readiness.has_current_topology():
             reasons["outdated_topology"] = (
                 "the node's topology may be outdated; if this lasts, start the members that are down, and check this "

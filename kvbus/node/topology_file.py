@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 from errno import EDQUOT, ENOSPC
 from random import Random
 from typing import TypeVar, cast
@@ -20,7 +21,7 @@ from uuid import uuid4
 
 from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.core.backup.advice import RECOVERY_ADVICE
-from kvbus.core.topology.document import Document, decode_document, json_with_documents
+from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document, json_with_documents
 from kvbus.errors import CorruptionError
 from kvbus.node.identity import checksum_of
 from kvbus.ports.disk import Folder, HeldDisk
@@ -73,7 +74,8 @@ class TopologyFile:
             return PaxosState(document=document, voter=self._new_id())
         if state.document.epoch != document.epoch:
             return PaxosState(document=document, voter=state.voter)
-        return state
+        # The configuration file defines the first document, and its addresses may have been edited since the vote.
+        return replace(state, document=document) if document.epoch == FIRST_EPOCH else state
 
     def save(self, state: PaxosState) -> None:
         """Replace the file durably.

@@ -144,6 +144,13 @@ class ModeContext:
     """
     reserved_votes: ReservedVotes = field(default_factory=ReservedVotes)
     """The storage for Raft votes while the engine's disk is full."""
+    is_adopting: Callable[[], bool] = lambda: False
+    """Returns whether the cluster was restored from disk images, and has not yet agreed on the newest topology."""
+    restored_at_ms: Callable[[], int] = lambda: 0
+    """Returns 0, unless the node is being rebuilt because it has gone back in time.
+
+    The result is then a Unix time. The node's versions from before that time may have been deleted since.
+    """
 
     @property
     def is_rebuilding(self) -> bool:

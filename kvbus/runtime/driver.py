@@ -39,7 +39,7 @@ class Driver:
     """Runs one node on one asyncio loop.
 
     The driver calls ``fatal`` once after an unrecoverable error, such as a failed fsync or a bug. The callback must
-    exit the process.
+    exit the process or stop the driver.
     """
 
     def __init__(

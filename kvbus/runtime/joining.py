@@ -26,8 +26,12 @@ _PAUSE_SECONDS = 1.0
 _LOG_REPEAT_SECONDS = 30.0
 
 
-def join_cluster(config: NodeConfig, log: Log, members: Sequence[str], voter: str) -> tuple[Document, str]:
+def join_cluster(
+    config: NodeConfig, log: Log, members: Sequence[str], voter: str, lineage: str = ""
+) -> tuple[Document, str]:
     """Send a join request to each client address in ``members`` in turn, until a member admits this node.
+
+    Only a cluster of the node's ``lineage`` admits a node that has one.
 
     Returns:
         The topology document, and the name under which this node votes on topology changes. That name is ``voter``, or
@@ -43,7 +47,7 @@ def join_cluster(config: NodeConfig, log: Log, members: Sequence[str], voter: st
         "dc": me.dc, "rack": me.rack, "weight": me.weight, "voter": voter,
         "cluster": config.cluster, "leader_dc": config.leader_dc,
         "keyspaces": layouts_of(config.keyspaces),
-        "features": [*FEATURES, *mode_features(installed_modes())],
+        "features": [*FEATURES, *mode_features(installed_modes())], **({"lineage": lineage} if lineage else {}),
     }  # fmt: skip
     logged_at = dict[str, float]()
     keys = ClusterKeys(Path(config.keys)) if config.keys else None

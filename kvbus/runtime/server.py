@@ -139,10 +139,10 @@ class Server:
         self._positions_write: Future[None] | None = None
         self._service_manager = ServiceManager(os.environ)
 
-    def _join(self, members: Sequence[str], voter: str) -> tuple[Document, str]:
+    def _join(self, members: Sequence[str], voter: str, lineage: str) -> tuple[Document, str]:
         """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
-        return join_cluster(self._config, self._log_event, members, voter)
+        return join_cluster(self._config, self._log_event, members, voter, lineage)
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
@@ -152,7 +152,7 @@ class Server:
         return listen_http(listen.http)
 
     async def run(self, open_syncer: Callable[[], SyncThread] = SyncThread) -> None:
-        """Serve until a stop signal arrives, or until the node needs a restart with a higher incarnation."""
+        """Serve until a stop signal arrives, or until the node needs a restart."""
         config = self._config
         listen = Addresses(client=config.listen.client, peer=config.listen.peer, gossip=config.listen.gossip)
         # Check the ports first, so that a port conflict is not reported only after a long log recovery.
@@ -167,7 +167,7 @@ class Server:
         )
         self._directory.record_keyspaces(engine)
         directory = self._directory
-        directory.record_start(engine, secrets.randbits(63))
+        directory.record_start(engine, secrets.randbits(63), int(time() * 1000))
         assembly = assemble(
             config,
             directory.topology,
@@ -180,7 +180,17 @@ class Server:
             shutdown_states=directory.take_shutdown_states(engine),
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)
-        driver = Driver(node, transport, engine, open_syncer(), trace=self._log_event, fatal=self._fatal)
+
+        def on_error(error: BaseException) -> None:
+            if not isinstance(error, DivergenceError):
+                self._fatal(error)
+                return
+            # The node restarts instead of exiting, so that it can tell its peers not to wait for it.
+            logger.critical("fatal", error=directory.record_divergence(error))
+            driver.stop()
+            self._stop.set()
+
+        driver = Driver(node, transport, engine, open_syncer(), trace=self._log_event, fatal=on_error)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()
@@ -310,10 +320,7 @@ class Server:
     def _fatal(self, error: BaseException) -> None:
         """Exit immediately. After a failed fsync or a bug, no reply from this process can be trusted."""
         try:
-            if isinstance(error, DivergenceError):
-                logger.critical("fatal", error=self._directory.record_divergence(error))
-            else:
-                logger.critical("fatal", error=repr(error), exc_info=error)
+            logger.critical("fatal", error=repr(error), exc_info=error)
             sys.stderr.close()
         finally:
             os._exit(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex
 from kvbus.sim.process import Process
 from kvbus.wire.handshake import Refusal
@@ -17,12 +18,12 @@ class PeerHandshakes:
         self._processes = processes
         self._log_event = log_event
 
-    def greet(self, initiator_index: NodeIndex, acceptor_index: NodeIndex) -> bool:
-        """Send a hello from the node ``initiator_index`` to the node ``acceptor_index``, and a welcome in reply.
+    def greet(self, initiator: Process, acceptor_index: NodeIndex) -> bool:
+        """Send a hello from ``initiator`` to the node ``acceptor_index``, and a welcome in reply.
 
         Return True if both messages were accepted. Otherwise the network retries the connection.
         """
-        initiator, acceptor = self._processes[initiator_index], self._processes[acceptor_index]
+        initiator_index, acceptor = initiator.index, self._processes[acceptor_index]
         if initiator.is_hung or acceptor.is_hung:
             # The event loop performs the handshake.
             return False
@@ -41,6 +42,8 @@ class PeerHandshakes:
                 initiator.on_fenced(refusal.reason)
             if refusal.is_foreign:
                 initiator.on_foreign_peer(acceptor_index)
+            if refusal.is_diverged:
+                initiator.on_diverged_peer(acceptor_index)
             if refusal.is_outdated:
                 acceptor.receive_offer(initiator.assembly.handshake.offer())
             return False
@@ -62,7 +65,11 @@ class PeerHandshakes:
     def _validate_hello(self, validator: Process, hello: Hello, kind: str) -> Refusal | None:
         """Let ``validator`` check a peer's hello, and persist the result."""
         handshake = validator.assembly.handshake
-        refusal = handshake.check_welcome(hello) if kind == "welcome" else handshake.check_hello(hello)
+        if kind == "welcome":
+            refusal = handshake.check_welcome(hello)
+        else:
+            names = validator.topology.names(mask_of([peer for peer, link in validator.peers.items() if link.is_up]))
+            refusal = handshake.check_hello(hello, is_linked=hello.name in names)
         validator.save_handshake()
         if refusal is not None:
             self._log_event(validator.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")

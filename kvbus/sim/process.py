@@ -166,7 +166,7 @@ class Process:
         self.engine.when_full(partial(self._after, 0.0, partial(self._between_steps, self.engine.flush_due)))
         directory = self.directory
         directory.record_keyspaces(self.engine)
-        directory.record_start(self.engine, self._start_ids.getrandbits(63))
+        directory.record_start(self.engine, self._start_ids.getrandbits(63), self.clock.wall_ms())
         self.assembly: Assembly = assemble(
             directory.config, self.topology, directory.identity, self._engine_for_node(), self.metrics,
             paxos_state=directory.paxos_state, save=directory.save_topology, find_mode=self._find_mode,
@@ -302,6 +302,11 @@ class Process:
         self.arrivals.foreign_peers |= 1 << peer
         self._process_input()
 
+    def on_diverged_peer(self, peer: NodeIndex) -> None:
+        """Report that ``peer`` has refused this process because the peer's CP data has diverged."""
+        self.arrivals.diverged_peers |= 1 << peer
+        self._process_input()
+
     def receive_offer(self, document: bytes) -> None:
         """Deliver the encoded topology document of a peer that this process does not know as a member."""
         self.arrivals.offered_document = document
@@ -406,7 +411,10 @@ class Process:
         except OSError as error:
             self._fail(error)
         except DivergenceError as error:
-            self._fail(DivergenceError(self.directory.record_divergence(error)))
+            self._log_event("fatal", {"error": self.directory.record_divergence(error)})
+            # The interrupted step must be the last one of this run.
+            self._is_busy = True
+            self._after(0.0, self._restart)
 
     def _step_node(self, tick: Tick) -> Effects:
         self._group_commit.report(tick)
@@ -598,8 +606,8 @@ class Process:
         if (self._is_busy or self.syncer.is_busy) and (steps := self._rng.randint(0, 3)) and not was_interrupted:
             self.disk.break_off(steps, self.engine.commit)
 
-    def _fail(self, error: OSError | DivergenceError) -> None:
-        """Exit immediately, as a real process does after a failed fsync or when its data has diverged."""
+    def _fail(self, error: OSError) -> None:
+        """Exit immediately, as a real process does after a failed fsync."""
         self._log_event("fatal", {"error": str(error)})
         self.disk = self.disk.kill()
         self._exit(notifies_peers=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from math import inf
 from operator import attrgetter
 from random import Random
@@ -22,6 +23,7 @@ from kvbus.core.topology.document import decode_document
 from kvbus.core.topology.features import FEATURES
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
+from kvbus.node.adoption import adopt_directory
 from kvbus.node.data_directory import Join, topology_of
 from kvbus.node.digests import replica_digests
 from kvbus.plugins import capabilities_of, mode_plugin
@@ -42,6 +44,7 @@ _ADMIN_RETRY_SECONDS = 1.0
 _DIRECTORY_WAIT_MS = 8_000_000
 _FIRST_CLIENT = 1000
 """The first network endpoint for clients. A node's endpoint is its node index, which starts at 0."""
+_FIRST_CLONE = 1_000_000
 
 STORAGE = EngineSettings(memory_bytes=1 << 20, flush_age_s=2.0)
 """A small memory budget and a short flush age, so that even a short run includes flushes and compactions."""
@@ -122,6 +125,7 @@ class World:
         self._find_mode = find_mode
         self._process_class = process_class or (SlowProcess if slow_cpus else Process)
         self._waited_ms = 0
+        self._clone_ends = count(_FIRST_CLONE)
         self._admin_clients: dict[str, PlainClient] = {}
         # The number of admin commands that have been sent but not yet applied or rejected.
         self.pending_admin_commands = 0
@@ -217,7 +221,7 @@ class World:
                 self.names.append(name)
             topology = topology_of(self._config, document)
             self._set_wan_latency(topology)
-            process = self._add(name, topology, lambda members, known: (document, known or voter))
+            process = self._add(name, topology, lambda members, known, lineage: (document, known or voter))
             self._connect(process)
             self.start(name)
             self._admin_clients.pop(name, None)
@@ -331,6 +335,51 @@ class World:
         process.disk = image.kill()
         self.log_event(name, "rolled back")
         self.start(name)
+
+    def adopt(self, name: str, token: str) -> None:
+        """Run ``kvbus adopt`` on a node's disk.
+
+        Args:
+            name: The node, which must be down.
+            token: The word that decides the new lineage.
+
+        Raises:
+            ConfigError: The node is up, or its data directory cannot be adopted.
+        """
+        process = self.processes[name]
+        if process.is_up:
+            raise ConfigError(f"{name} is up; kill or stop it before you adopt it")
+        adopt_directory(process.disk, process.config, token)
+        self.log_event(name, "adopted")
+
+    def start_clone(self, name: str, image: MemoryDisk) -> Process:
+        """Start a second process of a member on another machine. It dials the other members, but nobody dials it.
+
+        Args:
+            name: The member, whose configuration the clone uses.
+            image: A result of :meth:`take_image` for that member.
+
+        Returns:
+            The clone's process, which the caller kills.
+        """
+        member, end = self.processes[name], next(self._clone_ends)
+
+        def start() -> None:
+            clone.start()
+            self.network.attach(end)
+
+        clone: Process = self._process_class(
+            member.config, member.topology, self.timeline, self.rng, Trace(),
+            send_peer=lambda peer, frames: self._send_from(clone, peer, frames), send_reply=lambda *reply: None,
+            publish=lambda *gossip: None, find_mode=self._find_mode, start_again=start,
+            on_end=lambda notifies_peers: self.network.detach(end, notifies_peers=notifies_peers),
+            on_topology_change=lambda: None,
+        )  # fmt: skip
+        clone.disk, clone.waited_ms = image.kill(), self._waited_ms
+        start()
+        self.log_event(name, "cloned")
+        self._connect(clone, end)
+        return clone
 
     def stop(self, name: str) -> None:
         """Begin a clean shutdown, as SIGTERM does. A paused node is resumed first.
@@ -616,19 +665,22 @@ class World:
         self.topology_changed_at = self.timeline.now
         process.assembly.handshake.topology_changed()
         if process.assembly.handshake.has_unsaved_state:
-            process.directory.remember_peers(process.assembly.handshake)
+            process.save_handshake()
         self._connect(process)
 
-    def _connect(self, process: Process) -> None:
-        """Connect a node to all members in its topology, and disconnect it from former members."""
+    def _connect(self, process: Process, end: int | None = None) -> None:
+        """Connect a node to all members in its topology, and disconnect it from former members.
+
+        ``end`` is the network endpoint of a clone.
+        """
         me, topology = process.index, process.topology
         for peer in map(NodeIndex, range(len(topology.members))):
             is_member = topology.member_mask >> peer & 1
             if peer != me and is_member and peer not in process.peers:
                 process.peers[peer] = self.network.connect(
-                    me,
+                    me if end is None else end,
                     peer,
-                    greet=partial(self._handshakes.greet, me, peer),
+                    greet=partial(self._handshakes.greet, process, peer),
                     on_change=partial(process.on_link_changed, peer),
                 )
             elif peer in process.peers and not is_member:
@@ -636,8 +688,11 @@ class World:
                 process.on_link_changed(peer, False)
 
     def _send_peer(self, me: NodeIndex, peer: NodeIndex, frames: list[bytes]) -> None:
+        self._send_from(self._process_of[me], peer, frames)
+
+    def _send_from(self, sender: Process, peer: NodeIndex, frames: list[bytes]) -> None:
         """Send frames to a peer. As in a real cluster, they are dropped if an admitted peer has not started yet."""
-        sender, receiver = self._process_of[me], self._process_of.get(peer)
+        receiver = self._process_of.get(peer)
         if receiver is not None and (connection := sender.peers.get(peer)) is not None:
             self.network.send_sized(connection, sum(map(len, frames)), partial(_deliver, sender, receiver, frames))
 

@@ -51,6 +51,8 @@ _SWARM_FAULTS = (
     "damage_manifest",
     "lose_log_tail",
     "roll_back",
+    "boot_clone",
+    "restore_cluster",
     "cancel_leave",
     "raise_replicas",
     "add_scratch",
@@ -121,6 +123,8 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "lose_log_tail": {"node": str, "bytes": int},
     "set_value_size": {"bytes": int},
     "roll_back": {"node": str, "stopped": bool, "starts": int, "log_only": bool, "peers": str},
+    "boot_clone": {"node": str, "seconds": float, "stopped": bool},
+    "restore_cluster": {"apart": float, "late": float, "adopts": bool},
     "fail_permanently": {"node": str, "how": str, "remedy": str},
 }
 """The fault kinds and their parameters, apart from the time. Source: PLANS.md."""

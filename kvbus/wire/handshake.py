@@ -10,8 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from kvbus.cluster.lineage import translate_id
 from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.topology import Topology
+from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.features import CLUSTER_TIME, FILE_KEYSPACES, how_to_get
 from kvbus.core.topology.file_keyspaces import find_conflict
 from kvbus.core.types import NodeIndex
@@ -39,9 +41,10 @@ class Refusal(NamedTuple):
     Attributes:
         fences: The sender must not serve clients unless another member accepts it.
         fences_receiver: The same applies to this node, because either node may have the wrong configuration.
-        has_left: The member was force-removed or decommissioned, even if the sender does not know this.
+        has_left: The sender was force-removed, decommissioned or replaced, even if it does not know this.
         is_outdated: This node lacks the topology in which the sender joined, and asks the sender for it.
         is_foreign: The two nodes belong to different clusters.
+        is_diverged: This node stays apart from all peers, so they must not wait for it.
         min_incarnation: The lowest incarnation for the sender's next start, or 0 if its clock will provide one.
     """
 
@@ -52,6 +55,7 @@ class Refusal(NamedTuple):
     min_incarnation: int = 0
     fences_receiver: bool = False
     is_foreign: bool = False
+    is_diverged: bool = False
 
 
 def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
@@ -72,7 +76,7 @@ class Handshake:
     too. It first restarts with a higher incarnation, unless it already knows that its directory is a copy.
 
     ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send. They
-    matter only for peers that do not list their keyspaces.
+    matter only for peers that do not list their keyspaces. ``is_unchanged`` returns ``Hello.is_unchanged``.
 
     The caller persists the following attributes whenever ``has_unsaved_state`` is set.
 
@@ -86,6 +90,9 @@ class Handshake:
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
             restored backup even if no directory from the time of the backup remains.
         rollbacks: This node's history, and the positions of its peers.
+        lineage: The lineage of this node. A new data directory takes it from its peers.
+        has_met_founders: Whether every other member has reported that the first topology is unchanged. This node then
+            cannot have forgotten a vote on the cluster's first change.
     """
 
     def __init__(
@@ -100,7 +107,15 @@ class Handshake:
         agreements: Callable[[], Sequence[str]] | None = None,
         rollbacks: RollbackDetector | None = None,
         is_diverged: bool = False,
+        has_met_founders: bool = False,
+        is_unchanged: Callable[[], bool] = bool,
     ) -> None:
+        self.lineage = local_hello.lineage
+        self.has_met_founders = has_met_founders
+        self._is_unchanged = is_unchanged
+        # ``Hello.is_unchanged`` of each peer that this process has accepted.
+        self._met: dict[str, bool] = {}
+        self._document = None if topology is None else topology.state
         self.rollbacks = rollbacks or RollbackDetector()
         self.has_unsaved_state = False
         self._is_diverged = is_diverged
@@ -138,6 +153,8 @@ class Handshake:
             former_ids=self.former_ids,
             rebuilt_in=self.rebuilt_in,
             position=self.rollbacks.position,
+            lineage=self.lineage,
+            is_unchanged=self._is_unchanged(),
         )
 
     @property
@@ -153,11 +170,25 @@ class Handshake:
             self.features.pop(name, None)
             self.has_unsaved_state = True
         self._ids = dict(self._members)
+        self._check_adopted_image()
+        self._record_meetings()
+
+    def _check_adopted_image(self) -> None:
+        """Begin a rebuild if an adopted node learns that data has moved since its image was taken."""
+        if self._topology is None or self._document is None:
+            return
+        before, after = self._document, self._topology.state
+        self._document = after
+        has_moved = (before.owners, before.moves, before.dropped) != (after.owners, after.moves, after.dropped)
+        if has_moved and before.awaits_adoption(self.lineage) and self.rebuilt_in != self._local_hello.incarnation:
+            self._begin_rebuild()
 
     def hello_to(self, member: str) -> Hello:
         """Return this node's hello to ``member``."""
-        known, seen = self.known_peers.get(member), self.rollbacks.peers.get(member)
-        hello = replace(self.local_hello, to=member, knows="" if known is None else known.node_id, knows_position=seen)
+        known, seen = self.known_peers.get(member, KnownPeer("", 0)), self.rollbacks.peers.get(member)
+        hello = replace(
+            self.local_hello, to=member, knows=known.node_id, knows_incarnation=known.incarnation, knows_position=seen
+        )
         limit_bytes = MAX_HELLO_BYTES if FILE_KEYSPACES in self._claimed_features.get(member, ()) else SHORT_HELLO_BYTES
         return hello if len(hello.encode()) <= limit_bytes else replace(hello, cluster_agreement="", keyspaces={})
 
@@ -165,8 +196,11 @@ class Handshake:
         """Return the encoded topology document for a member that does not know this node yet."""
         return b"" if self._topology is None else self._topology.state.encode()
 
-    def check_hello(self, hello: Hello) -> Refusal | None:
-        """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded."""
+    def check_hello(self, hello: Hello, *, is_linked: bool = False) -> Refusal | None:
+        """Return the reason for rejecting a hello, or None if it is accepted. An accepted peer is recorded.
+
+        ``is_linked`` says that this node's own link to the address of the member ``hello.name`` is up.
+        """
         local = self._local_hello
         if hello.version != PEER_PROTOCOL_VERSION:
             return Refusal(
@@ -179,6 +213,13 @@ class Handshake:
             )
         if hello.to not in ("", local.name):
             return Refusal(f"this is {local.name}, not {hello.to}; correct the address of {hello.to}")
+        if self._is_other_lineage(hello):
+            return Refusal(
+                f"{hello.name} and {local.name} were not adopted with the same token, so they belong to different "
+                "copies of the cluster; run kvbus adopt with one token on all nodes of a copy, and check the member "
+                "addresses",
+                is_foreign=True,
+            )
         has_left = hello.name in self._members and not self._is_member(hello.name) and hello.epoch <= self._epoch
         if self._is_foreign(hello) and not has_left:
             return Refusal(
@@ -187,7 +228,19 @@ class Handshake:
                 is_foreign=True,
             )
         if self._is_diverged:
-            return Refusal(f"the CP data of {local.name} has diverged from the cluster's; see the log of {local.name}")
+            return Refusal(
+                f"the CP data of {local.name} has diverged from the cluster's; see the log of {local.name}",
+                is_diverged=True,
+            )
+        known = self.known_peers.get(hello.name)
+        is_replaced = known is not None and known.node_id != hello.node_id and hello.node_id in self.former_ids
+        if is_linked and not has_left and known is not None and self._is_second_process(hello, known):
+            return Refusal(
+                f"{hello.name} is already running at the member's address; stop this process, and use kvbus adopt to "
+                "run a copy of the cluster",
+                fences=True,
+                has_left=is_replaced and not hello.copy_of,
+            )
         self._check_own_history(hello)
         if self.min_incarnation:
             return Refusal(f"{local.name} is restarting with higher version numbers")
@@ -206,7 +259,6 @@ class Handshake:
                 has_left=True,
             )
         self._claimed_features[hello.name] = hello.features
-        known = self.known_peers.get(hello.name)
         have_met = hello.knows == local.node_id or (known is not None and known.node_id == hello.node_id)
         # A node with a new data directory must not stop a member from serving.
         fences = have_met and self.joined
@@ -235,6 +287,7 @@ class Handshake:
                 f"{hello.name} was started with another data directory since; start it with an empty one, which the "
                 "other nodes will rebuild, or with a copy of this one",
                 fences=True,
+                has_left=is_replaced,
             )
         if known is not None and known.incarnation > hello.incarnation:
             return Refusal(
@@ -255,7 +308,37 @@ class Handshake:
         self.known_peers[hello.name] = KnownPeer(hello.node_id, hello.incarnation, hello.features)
         self.features[hello.name] = hello.features
         self.has_unsaved_state |= self.known_peers[hello.name] != known
+        if hello.lineage and not self.lineage:
+            self.lineage, self.has_unsaved_state = hello.lineage, True
+        self._met[hello.name] = hello.is_unchanged
+        self._record_meetings()
         return None
+
+    def _record_meetings(self) -> None:
+        """Record what follows once this process has accepted every other member."""
+        others = [name for name in self._members if self._is_member(name) and name != self._local_hello.name]
+        if not all(name in self._met for name in others):
+            return
+        if self.rollbacks.unchecked_since_ms and not (self.rollbacks.loss or self.min_incarnation):
+            self.rollbacks.unchecked_since_ms, self.has_unsaved_state = 0, True
+        if self._epoch == FIRST_EPOCH and not self.has_met_founders and all(self._met[name] for name in others):
+            self.has_met_founders = self.has_unsaved_state = True
+
+    def _is_second_process(self, hello: Hello, known: KnownPeer) -> bool:
+        """Return whether the sender is a later start of its member than the one at the member's address, or a twin."""
+        seen = self.rollbacks.peers.get(hello.name)
+        if hello.incarnation == known.incarnation and hello.node_id == known.node_id:
+            # Two starts from one disk image have the same incarnation.
+            return seen is not None and hello.position is not None and hello.position.start_id != seen.start_id
+        return hello.incarnation > known.incarnation
+
+    def _is_other_lineage(self, hello: Hello) -> bool:
+        """Return whether the sender has another lineage, and descends from the same cluster as this node."""
+        if hello.lineage == self.lineage:
+            return False
+        own_ids = {self._local_hello.node_id, *self.former_ids, *(each.node_id for each in self.known_peers.values())}
+        ids = (hello.node_id, hello.knows, *hello.former_ids)
+        return any(translate_id(each, hello.lineage, self.lineage) in own_ids for each in ids)
 
     def check_welcome(self, hello: Hello) -> Refusal | None:
         """Check the hello in a WELCOME like any other, and remember the position of an accepted peer.
@@ -276,13 +359,19 @@ class Handshake:
         local, seen = self._local_hello, hello.knows_position
         if seen is None or local.node_id not in (hello.knows, *hello.former_ids):
             return
-        if self.rollbacks.check(hello.name, seen):
-            return
-        self._begin_rebuild()
-        if not local.copy_of or seen.incarnation >= local.incarnation:
-            # The lost starts may have used this incarnation and this voter id. The next start gets new ones as a copy.
-            self.copy_of = local.incarnation
-            self.min_incarnation = max(self.min_incarnation, seen.incarnation + 1, local.incarnation + 1)
+        if not self.rollbacks.check(hello.name, seen):
+            self._begin_rebuild()
+            if not local.copy_of or seen.incarnation >= local.incarnation:
+                self._restart_above(seen.incarnation)
+        if hello.knows == local.node_id and hello.knows_incarnation > local.incarnation:
+            # The sender has accepted a clone while its link to this node was down. It has now dialled the member's
+            # address, so this process is the member.
+            self._restart_above(hello.knows_incarnation)
+
+    def _restart_above(self, incarnation: int) -> None:
+        """Request a restart as a copy, because other starts may have used this incarnation and this voter id."""
+        self.copy_of, self.has_unsaved_state = self._local_hello.incarnation, True
+        self.min_incarnation = max(self.min_incarnation, incarnation + 1, self._local_hello.incarnation + 1)
 
     def _begin_rebuild(self) -> None:
         self.is_rebuilding = self.has_unsaved_state = True
@@ -348,7 +437,7 @@ class Handshake:
         """
         if not self.min_incarnation:
             self.is_rebuilding, self.rebuilt_in, self.rollbacks.loss = False, self._local_hello.incarnation, ""
-            self.has_unsaved_state = True
+            self.rollbacks.unchecked_since_ms, self.has_unsaved_state = 0, True
 
     def needs_rebuild(self, hello: Hello) -> bool:
         """Return whether the sender of an accepted hello must rebuild, because its data directory was replaced."""

@@ -36,6 +36,8 @@ MIN_INCARNATION = 7
 """Follows a FENCED, and gives the refused node the lowest incarnation for its next start, as a u32."""
 FOREIGN = 8
 """Follows a REFUSED, and says that the two nodes belong to different clusters."""
+DIVERGED = 9
+"""Follows a REFUSED, and says that the sender stays apart because its CP data contradicts the cluster's."""
 FILLS = 1
 """A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 
@@ -118,6 +120,12 @@ class Hello:
     """The sender's current start and synced LSN."""
     knows_position: Position | None = None
     """The latest position at which the sender has seen the receiver."""
+    knows_incarnation: int = 0
+    """The highest incarnation that the sender has accepted under the receiver's name, or 0."""
+    lineage: str = ""
+    """The sender's lineage (see :mod:`kvbus.cluster.lineage`)."""
+    is_unchanged: bool = False
+    """Whether the sender has the first topology document, and neither proposes nor has accepted another one."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -140,22 +148,23 @@ def decode_hello(frame: bytes) -> Hello:
         raise PeerProtocolError(f"hello is not a CBOR map: {error}") from error
     numbers: dict[str, int] = {}
     texts: dict[str, str] = {}
-    for name in ("version", "incarnation", "epoch", "copy_of", "rebuilt_in"):
-        value = fields.get(name, 0 if name in ("copy_of", "rebuilt_in") else None)
+    optional_numbers, optional_texts = ("copy_of", "rebuilt_in", "knows_incarnation"), ("cluster_agreement", "lineage")
+    for name in ("version", "incarnation", "epoch", *optional_numbers):
+        value = fields.get(name, 0 if name in optional_numbers else None)
         if type(value) is not int or value < 0:
             raise PeerProtocolError(f"hello: {name} must be an unsigned integer")
         numbers[name] = value
-    for name in ("cluster", "name", "node_id", "agreement", "cluster_agreement"):
-        value = fields.get(name, "" if name == "cluster_agreement" else None)
+    for name in ("cluster", "name", "node_id", "agreement", *optional_texts):
+        value = fields.get(name, "" if name in optional_texts else None)
         if type(value) is not str:
             raise PeerProtocolError(f"hello: {name} must be text")
         texts[name] = value
     to, knows = fields.get("to", ""), fields.get("knows", "")
     if type(to) is not str or type(knows) is not str:
         raise PeerProtocolError("hello: to and knows must be text")
-    joined = fields.get("joined", True)
-    if type(joined) is not bool:
-        raise PeerProtocolError("hello: joined must be true or false")
+    joined, is_unchanged = fields.get("joined", True), fields.get("is_unchanged", False)
+    if type(joined) is not bool or type(is_unchanged) is not bool:
+        raise PeerProtocolError("hello: is_unchanged and joined must be true or false")
     former_ids = fields.get("former_ids", [])
     if type(former_ids) is not list or any(type(each) is not str for each in cast("list[object]", former_ids)):
         raise PeerProtocolError("hello: former_ids must be a list of text")
@@ -182,6 +191,9 @@ def decode_hello(frame: bytes) -> Hello:
         keyspaces=_keyspaces(fields),
         position=_position(fields, "position"),
         knows_position=_position(fields, "knows_position"),
+        knows_incarnation=numbers["knows_incarnation"],
+        lineage=texts["lineage"],
+        is_unchanged=is_unchanged,
     )
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from kvbus.cluster.rollback_detector import Position, RollbackDetector
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
+from kvbus.node import adoption
+from kvbus.torture.plan import SWARM
+from kvbus.wire.handshake import Handshake
 from kvbus_storage.log import format as log_format
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -49,7 +52,41 @@ def first_majority_elects() -> None:
     replace_method(Group, "_has_all_connected_votes", lambda self: True)
 
 
+def image_records_are_kept() -> None:
+    """The rebuild of a rolled-back node discards nothing."""
+    replace_method(RollbackDetector, "restored_at_ms", lambda self: 0)
+
+
+def lineages_share_ids() -> None:
+    """An adopted node keeps its ids, and accepts the nodes of any lineage."""
+    replace_function(adoption.translate_id, lambda node_id, source, target: node_id)
+    replace_method(Handshake, "_is_other_lineage", lambda self, hello: False)
+
+
+def clone_is_accepted() -> None:
+    """A node accepts a second process of a member to which it has a link."""
+    replace_method(Handshake, "_is_second_process", lambda *arguments: False)
+
+
+def diverged_member_is_awaited() -> None:
+    """Learners wait for a member that stays apart."""
+    replace_method(Group, "set_abstainers", lambda *arguments: None)
+
+
 MUTANTS = [
+    Mutant(
+        "rebuild-keeps-image", "a rolled-back node brings deleted keys back", image_records_are_kept,
+        by=("durable",), theme=SWARM,
+    ),
+    Mutant(
+        "adopted-accepts-original", "an adopted cluster links to its original", lineages_share_ids,
+        by=("restored",), theme=SWARM,
+    ),
+    Mutant("clone-is-accepted", "a clone displaces a running member", clone_is_accepted, by=("rebuilds",), theme=SWARM),
+    Mutant(
+        "diverged-is-awaited", "a diverged node takes the majority down", diverged_member_is_awaited,
+        test="tests/sim/disks/test_adoption.py::test_two_nodes_serve_if_the_newest_image_boots_late_without_adoption",
+    ),
     Mutant(
         "rollback-ignores-lsn", "an image of a running node goes unnoticed", lsn_is_ignored,
         test=f"{_TESTS}::test_sample_of_the_matrix",

@@ -152,6 +152,7 @@ async def _back_up(
         names = repository.names()
         while manifest.name in names:
             manifest = replace(manifest, taken_at_ms=manifest.taken_at_ms - 1)
+        repository.check_objects(manifest)
         repository.write_manifest(manifest)
         if not manifest.degraded:
             # Report the backup's time to the nodes, for their metrics. Ignore an error, because the backup itself is

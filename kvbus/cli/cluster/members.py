@@ -126,6 +126,7 @@ def leave(
         else:
             epoch = _request_change(cluster, "leave", fields, preview, output)
             _warn_of_shared_racks(cluster, leaving)
+            _warn_of_backup_timer(cluster, leaving)
             if not epoch:
                 return
             if unavailable := ",".join(
@@ -181,6 +182,17 @@ def _warn_of_shared_racks(cluster: ClusterOptions, leaving: Collection[str]) -> 
         empties_rack = any(each.name in leaving and each.dc == dc and each.rack not in racks for each in nodes)
         if empties_rack and len(racks) < min(count, racks.total()):
             print_stderr(f"the remaining racks are too few for {count} replicas, so some share a rack; add a machine")
+
+
+def _warn_of_backup_timer(cluster: ClusterOptions, leaving: Collection[str]) -> None:
+    """Warn if the oldest member is among ``leaving``, because ``kvbus init`` schedules backups on the first machine."""
+    with connected(cluster) as connection:
+        staying = {each.name for each in connection.members}.difference(leaving)
+        oldest = next(each.name for each in connection.nodes if each.name in leaving or each.name in staying)
+    if oldest in leaving and cluster.local_folder() is None:
+        print_stderr(
+            f"if the machine of {oldest} runs kvbus-backup.timer, move it with: kvbus init --backup-to LOCATION"
+        )
 
 
 def _cancel_leave(name: str, preview: bool, timeout: float, cluster: ClusterOptions, output: Output) -> None:

@@ -14,7 +14,8 @@ def divergence_advice(node: str, evidence: str) -> str:
     """Return the message of a node that holds committed CP writes which the rest of the cluster has lost."""
     return (
         f"{node} has CP writes that the other members have lost, probably because one of them was rolled back: "
-        f"{evidence}. Keep its data directory. From its next start on, {node} stays apart from the cluster. While it "
-        f"runs, save its data with: kvbus backup DIRECTORY --cl one --node {node}. Then follow the section "
+        f"{evidence}. Keep its data directory. {node} now stays apart from the cluster. If you have restored all "
+        "machines from snapshots, restore them again and run kvbus adopt before you start the nodes. Otherwise save "
+        f"its data with: kvbus backup DIRECTORY --cl one --node {node}. Then follow the section "
         '"Disk and VM snapshots" in docs/operations/recovery.md'
     )

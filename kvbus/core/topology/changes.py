@@ -15,6 +15,7 @@ change.
 ``finish_decommission``    Removes a decommissioned member that no longer owns or holds any data.
 ``set_keyspace``           Adds a keyspace or changes its settings.
 ``drop_keyspace``          Removes a keyspace and its data.
+``finish_adoption``        Raises the revisions of a restored cluster, and records its new lineage.
 =========================  ====================================================================================
 
 Operators request the changes that set a new intended placement (``goal``). The nodes concerned propose
@@ -29,10 +30,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.topology.document import Document, Entry, Move, Rows
-from kvbus.core.topology.features import DROP_KEYSPACE, needed_by
+from kvbus.core.topology.features import ADOPTION, DROP_KEYSPACE, needed_by
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import BadRequest
@@ -345,6 +347,20 @@ def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
         dropped=(*document.dropped, DroppedKeyspace.of(keyspace)),
         features=tuple(sorted({*document.features, DROP_KEYSPACE, *placement})),
     )
+
+
+def finish_adoption(document: Document, lineage: str, keyspaces: Iterable[Keyspace], now_ms: int) -> Document:
+    """Record ``lineage``, and raise the revisions of ``keyspaces`` above all that the original cluster has issued.
+
+    This cancels a switch of modes, because the images may hold different stages of its copy.
+    """
+    if document.lineage == lineage:
+        return document
+    after = document.without_switch()
+    for keyspace in keyspaces:
+        after = set_keyspace(after, replace(keyspace, rev_base=next_rev_base(keyspace.rev_base, now_ms, now_ms)))
+    features = tuple(sorted({*after.features, ADOPTION}))
+    return replace(after, epoch=Epoch(document.epoch + 1), lineage=lineage, features=features)
 
 
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:

@@ -120,12 +120,18 @@ class Document:
     The list is never shortened, because a member that was down may return with their records at any time.
     """
     switch: Switch | None = None
+    lineage: str = ""
+    """The lineage of the last adoption that the cluster has completed (see :mod:`kvbus.cluster.lineage`)."""
     _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
     def copysets(self) -> bool:
         """Whether the cluster was created with ``[cluster] copysets = true``."""
         return COPYSETS in self.features
+
+    def awaits_adoption(self, lineage: str) -> bool:
+        """Return whether a node of ``lineage`` has been adopted, and its cluster has not completed that adoption."""
+        return lineage not in ("", self.lineage)
 
     def generation_of(self, name: str) -> int:
         """Return the generation of the keyspace that has, or will next have, this name."""
@@ -224,7 +230,8 @@ class Document:
 
         With three or more acceptors, any two such quorums intersect.
 
-        No voter ids are registered before the cluster's first change. For that change, any minority may be missing,
+        No voter ids are registered before the cluster's first change. :mod:`kvbus.cluster.paxos` has another way to
+        recognize the acceptors of which a majority is enough then. Otherwise any minority may be missing,
         provided that the change force-removes or replaces those acceptors. The minority may also include the acceptors
         in ``write_failures``, which responded but could not write their vote to disk. This is safe because their
         response shows that their release supports topology documents.
@@ -314,6 +321,7 @@ class Document:
             **({"dropped": [_dropped_fields(each) for each in self.dropped]} if self.dropped else {}),
             **({"switch": _switch_fields(self.switch)} if self.switch else {}),
             **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
+            **({"lineage": self.lineage} if self.lineage else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
@@ -376,6 +384,7 @@ def decode_document(data: bytes) -> Document:
             dropped=dropped,
             switch=_switch(cast("dict[str, Any]", fields["switch"])) if "switch" in fields else None,
             founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
+            lineage=str(fields.get("lineage", "")),
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid topology document: {error!r}") from error

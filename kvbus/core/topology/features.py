@@ -63,6 +63,7 @@ STORAGE_BACKLOG = "storage_backlog"
 RACK_LEADERS = "rack_leaders"
 STOP_NOTICE = "stop_notice"
 POSITIONS = "positions"
+ADOPTION = "adoption"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -95,6 +96,7 @@ FEATURES: dict[str, Feature] = {
     STORAGE_BACKLOG: Feature(),
     STOP_NOTICE: Feature(),
     POSITIONS: Feature(),
+    ADOPTION: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

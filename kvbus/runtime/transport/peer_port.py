@@ -28,6 +28,7 @@ from kvbus.wire.fragments import FRAGMENT_BYTES
 from kvbus.wire.handshake import Handshake, Refusal
 from kvbus.wire.peer_fragments import FRAGMENT, IncomingFragments, fragments_of
 from kvbus.wire.peer_frames import (
+    DIVERGED,
     FENCED,
     FOREIGN,
     HELLO,
@@ -116,6 +117,7 @@ class PeerPort:
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
         self._foreign_peers: NodeMask = 0
+        self._diverged_peers: NodeMask = 0
         # The refused connections that were asked for their topology document, and the latest document that one sent.
         self._document_requests: set[bytes] = set()
         self._offer = b""
@@ -151,6 +153,7 @@ class PeerPort:
         tick.inbound_peers, self._reached_by = self._reached_by, []
         tick.fencing_reasons, self._fences = self._fences, []
         tick.foreign_peers, self._foreign_peers = self._foreign_peers, 0
+        tick.diverged_peers, self._diverged_peers = self._diverged_peers, 0
         tick.offered_document, self._offer = self._offer, b""
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
         tick.has_left, self.has_left = self.has_left, False
@@ -247,7 +250,7 @@ class PeerPort:
                 self._send_hello(peer, link, now)
             if link.dialer.poll(now, is_connected=link.connected, is_accepted=link.up):
                 self._disconnected(peer, link)
-        return bool(self._changes or self._fences or self._foreign_peers or self.has_left)
+        return bool(self._changes or self._fences or self._foreign_peers or self._diverged_peers or self.has_left)
 
     def close(self) -> None:
         """Close every socket."""
@@ -288,6 +291,8 @@ class PeerPort:
                 self._mark_down(peer, "refused")
             elif frame == bytes([FOREIGN]):
                 self._foreign_peers |= 1 << peer
+            elif frame == bytes([DIVERGED]):
+                self._diverged_peers |= 1 << peer
             elif frame == bytes([OUTDATED]):
                 self._send_offer(link)
             elif frame[:1] == bytes([MIN_INCARNATION]):
@@ -342,6 +347,13 @@ class PeerPort:
         self._handshake.handle_welcome(needs_rebuild)
         self._save_handshake()
 
+    def topology_changed(self) -> None:
+        """Apply a newer topology to the handshake."""
+        self._handshake.topology_changed()
+        if self._handshake.has_unsaved_state:
+            self.has_events = True
+            self._save_handshake()
+
     def rebuild_finished(self) -> None:
         """Record that this node's rebuild is complete."""
         self._handshake.mark_rebuilt()
@@ -393,7 +405,8 @@ class PeerPort:
         except PeerProtocolError as error:
             self._refuse(routing_id, _UNKNOWN_PEER, Refusal(str(error)))
             return
-        refusal = self._record_check(self._handshake.check_hello(hello))
+        is_linked = any(link.up for peer, link in self.sockets.items() if self._names[peer] == hello.name)
+        refusal = self._record_check(self._handshake.check_hello(hello, is_linked=is_linked))
         if refusal is not None:
             name = hello.name if hello.name in self._names else _UNKNOWN_PEER
             self._refuse(routing_id, name, refusal)
@@ -410,8 +423,12 @@ class PeerPort:
         self._senders[routing_id] = sender
         self._incoming_fragments[sender] = IncomingFragments()
         self._reached_by.append(sender)
-        if not self.sockets[sender].connected:
-            self.sockets[sender].dialer.dial_now()
+        link = self.sockets[sender]
+        if not link.connected:
+            link.dialer.dial_now()
+        elif self._names[sender] in self.refusals:
+            # The peer may have refused this process because it had not yet noticed the end of the previous one.
+            link.hello_at = -inf
         self._answer(
             routing_id, encode_welcome(self._handshake.hello_to(self._names[sender]), must_rebuild=needs_rebuild)
         )
@@ -424,6 +441,8 @@ class PeerPort:
             self._answer(routing_id, bytes([MIN_INCARNATION]) + refusal.min_incarnation.to_bytes(4, "little"))
         if refusal.is_foreign:
             self._answer(routing_id, bytes([FOREIGN]))
+        if refusal.is_diverged:
+            self._answer(routing_id, bytes([DIVERGED]))
         if refusal.is_outdated:
             if len(self._document_requests) >= _MAX_CONNECTIONS:
                 self._document_requests.clear()

@@ -173,7 +173,6 @@ class ZmqTransport:
         self._has_client_backlog = self._has_peer_backlog = True
         self._wake_at: Callable[[float], None] = lambda at: None
         self._me, self._topology = me, topology
-        self._remember_peers = peer_side.remember_peers
         self._unauthorized_total = 0
         # The peer and gossip addresses of the members to which this node connects.
         self._addresses: dict[NodeIndex, tuple[str, str]] = {}
@@ -215,9 +214,7 @@ class ZmqTransport:
             ConfigError: The process's limit on open files is too low for the required sockets.
         """
         self.has_pending_input = True
-        self._handshake.topology_changed()
-        if self._handshake.has_unsaved_state:
-            self._remember_peers()
+        self._peer_port.topology_changed()
         self._names[:] = [member.name for member in self._topology.members]
         if self._faults is not None:
             self._faults.refresh_peers()

@@ -84,6 +84,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"rollbacks {seed}")
     if rng.random() < 1 / 3:
         faults += SwarmNemesis(rng, plan).rollbacks()
+    rng = Random(f"restores {seed}")
+    nemesis = SwarmNemesis(rng, plan)
+    faults += [fault for draw in (nemesis.clones, nemesis.restores) if rng.random() < 1 / 4 for fault in draw()]
     rng = Random(f"durability {seed}")
     if rng.random() < 1 / 8:
         plan = replace(plan, sync=rng.choice(SYNC_SETTINGS[1:]))
@@ -278,6 +281,18 @@ class SwarmNemesis(Nemesis):
                 "peers": rng.choice(ROLLBACK_PEERS),
             }  # fmt: skip
             yield Fault(at, "roll_back", params)
+
+    def clones(self) -> Iterator[Fault]:
+        """Boot a clone of a member's machine for a while."""
+        rng = self._rng
+        params = {"seconds": rng.choice((1.0, 4.0, 10.0)), "stopped": rng.random() < 0.5}
+        yield Fault(self._instant(), "boot_clone", {"node": rng.choice(self._initial_members), **params})
+
+    def restores(self) -> Iterator[Fault]:
+        """Restore all nodes from images of different ages at the end of the run. One node boots late."""
+        rng = self._rng
+        params = {"apart": rng.choice((0.2, 1.0, 3.5)), "late": rng.choice((1.5, 1.5, 10.0, 10.0, 130.0))}
+        yield Fault(self._end, "restore_cluster", {**params, "adopts": rng.random() < 0.7})
 
     def damaged_manifests(self) -> Iterator[Fault]:
         """Damage the end of a manifest, often just after a rebuild, when its last edits are those of sorted loads."""

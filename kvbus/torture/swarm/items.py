@@ -125,7 +125,7 @@ class Items:
         If ``clocks_are_right`` is False, a node may have had a wrong time through no fault of its own.
         """
         recorded = self.recorder.history().operations
-        operations = [self._exempt_if_lost(number, each, losses) for number, each in enumerate(recorded)]
+        operations = [self._exempt_if_lost(number, each, losses, is_final=True) for number, each in enumerate(recorded)]
         unchecked = {each.key for each in operations if each.key.startswith((_EXPIRING, _TOUCHED))}
         if not clocks_are_right:
             unchecked |= self._long_lived
@@ -133,7 +133,7 @@ class Items:
         verdicts = [replace(lost_writes(History(tuple(persistent))), checker="durable")]
         removed = {each.element for each in operations if each.op == "remove"}
         strict = [
-            each
+            self._exempt_if_lost(number, each, losses, is_final=False)
             for number, each in enumerate(operations)
             if number not in self._weak and each.element not in removed
             if not each.final and each.key not in unchecked
@@ -168,11 +168,13 @@ class Items:
         ]
         return verdict_of("touched", wrong, "every touch took effect", len(touches))
 
-    def _exempt_if_lost(self, number: int, operation: Operation, losses: Losses) -> Operation:
+    def _exempt_if_lost(self, number: int, operation: Operation, losses: Losses, *, is_final: bool) -> Operation:
         """Change an acknowledged AP write's outcome to unknown if a fault may legitimately have destroyed the write."""
         if not self._is_ap or operation.op == "read" or operation.outcome != "ok":
             return operation
-        safe_after = losses.safe_after(is_weak=number in self._weak, removes=operation.op == "remove")
+        safe_after = losses.safe_after(
+            is_weak=number in self._weak, removes=operation.op == "remove", is_final=is_final
+        )
         return operation if operation.start > safe_after else replace(operation, outcome="unknown")
 
     def _put(self) -> None:

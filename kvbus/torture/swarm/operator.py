@@ -27,6 +27,7 @@ from kvbus.torture.config_files import edit_file
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.clocks import WrongClocks
+from kvbus.torture.swarm.clones import Clone
 from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.rollbacks import Rollback, newest_segment
 
@@ -41,6 +42,7 @@ class _Backup(NamedTuple):
 
     disk: MemoryDisk
     members: list[NodeIndex]
+    had_met_all_members: bool
 
 
 class Operator:
@@ -58,7 +60,7 @@ class Operator:
         """Create the operator. ``on_keyspace`` receives the name and mode of each keyspace that is added."""
         self._plan, self._world, self._on_keyspace = plan, world, on_keyspace
         self.injector = FaultInjector(world, plan.names())
-        self.losses = Losses(world, self.injector)
+        self.losses = Losses(world, self.injector, has_wrong_clocks=plan.has_fault("wrong_clock", "jump_clock"))
         self.clocks = WrongClocks(world)
         self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
         self.replicas = plan.replicas
@@ -69,7 +71,7 @@ class Operator:
         self._removals: Counter[str] = Counter()
         self._truncating: set[str] = set()
         self._truncated: dict[str, None] = {}
-        self._has_ended = False
+        self._has_ended = self._is_retired = False
         self._poll()
 
     def apply(self, fault: Fault) -> None:
@@ -114,6 +116,9 @@ class Operator:
         elif kind == "roll_back":
             rollback = Rollback(self._world, self.injector, self.losses, params, self._can_restart, self._start_damaged)
             self._defer(partial(next, rollback.steps(), True))
+        elif kind == "boot_clone":
+            clone = Clone(self._world, self.injector, self.losses, params, self._can_restart)
+            self._defer(partial(next, clone.steps(), True))
         elif name not in self._truncating:
             self.injector.apply(fault)
 
@@ -127,6 +132,10 @@ class Operator:
         for name in self._world.processes:
             self.injector.repair_machine(name)
         self._reconcile_processes()
+
+    def retire(self) -> None:
+        """Stop watching the cluster, so that a member that is down stays down."""
+        self._is_retired = True
 
     def has_unrepairable_group(self) -> bool:
         """Return whether a member whose tables a fault has corrupted holds the only current replica of a Raft group."""
@@ -171,6 +180,8 @@ class Operator:
         self._defer(lambda: not self._is_managed(name) or attempt())
 
     def _poll(self) -> None:
+        if self._is_retired:
+            return
         self.losses.poll()
         deferred, self._deferred = self._deferred, []
         self._deferred = [attempt for attempt in deferred if not attempt()] + self._deferred
@@ -302,7 +313,8 @@ class Operator:
         process = self._world.processes[name]
         if process.is_up and not self.losses.is_pending(name):
             self._world.kill(name)
-            self._backups[process.index] = _Backup(deepcopy(process.disk), process.topology.state.current_members())
+            members, identity = process.topology.state.current_members(), process.directory.identity
+            self._backups[process.index] = _Backup(deepcopy(process.disk), members, not identity.unchecked_since_ms)
             self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _replace(self, name: str, *, restores: bool) -> bool:
@@ -325,7 +337,7 @@ class Operator:
             process.disk = deepcopy(backup.disk)
             process.disk.stamped = f"restored at {world.timeline.now}"
             process.disk.capacity_bytes = None
-            self.losses.ap_deletes_after = world.timeline.now
+            self.losses.record_rollback(name, had_met_all_members=backup.had_met_all_members)
         elif not process.config.join and self._knows_a_member(name, initial_members):
             process.disk = MemoryDisk()
         else:

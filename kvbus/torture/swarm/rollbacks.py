@@ -36,6 +36,7 @@ class _Image(NamedTuple):
     start_ids: list[int]
     lsn: int
     members: list[NodeIndex]
+    had_met_all_members: bool
 
 
 class Rollback:
@@ -104,7 +105,11 @@ class Rollback:
         process = self._process
         disk = process.disk.crash(self._rng) if process.is_up else process.disk.kill()
         start_ids = [start.start_id for start in process.directory.identity.starts]
-        return _Image(disk, start_ids, process.engine.applied_lsn, process.topology.state.current_members())
+        members, has_met_all = (
+            process.topology.state.current_members(),
+            not process.directory.identity.unchecked_since_ms,
+        )
+        return _Image(disk, start_ids, process.engine.applied_lsn, members, has_met_all)
 
     def _informed_peers(self, image: _Image) -> list[str]:
         """Return the members that have seen the node beyond ``image``."""
@@ -132,13 +137,15 @@ class Rollback:
         highest_incarnation = process.directory.identity.incarnation
         world.kill(self._name)
         self._injector.repair_machine(self._name)
+        had_met_all_members = not process.directory.identity.unchecked_since_ms
         if not (self._params["log_only"] and _cut_log(process.disk, image.disk)):
+            had_met_all_members = image.had_met_all_members
             image.disk.size_bytes = process.disk.size_bytes
             process.disk = image.disk
         world.log_event(self._name, "rolled back")
         self._losses.add(self._name, partial(self._is_rebuilt, highest_incarnation))
         self._losses.unaware.add(self._name)
-        self._losses.ap_deletes_after = world.timeline.now
+        self._losses.record_rollback(self._name, had_met_all_members=had_met_all_members)
         self._start_damaged(self._name)
 
     def _is_rebuilt(self, highest_incarnation: int) -> bool:

@@ -28,6 +28,7 @@ from kvbus.torture.plan import LIVENESS, Plan
 from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.ballast import BALLAST_FAULT, Ballast
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
+from kvbus.torture.swarm.cluster_restore import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
@@ -159,6 +160,8 @@ class SwarmScenario:
         self._typed: list[Typed] = []
         self._end = 0.0
         self._recovery_failure = ""
+        # The verdicts of a run that has gone on to restore the cluster, which undoes the state that they concern.
+        self._verdicts: tuple[Verdict, ...] = ()
 
     def history(self) -> History:
         """Return the operations of all keyspaces."""
@@ -202,7 +205,7 @@ class SwarmScenario:
             BALLAST_FAULT: self._ballast,
             **dict.fromkeys(SCRATCH_FAULTS, self._scratch),
         }
-        for fault in plan.faults:
+        for fault in [each for each in plan.faults if each.kind != RESTORE_FAULT]:
             actor = actors.get(fault.kind) or operator
             action = self._backups.take if fault.kind == "backup" else partial(actor.apply, fault)
             timeline.at(timeline.now + fault.at, action)
@@ -246,9 +249,17 @@ class SwarmScenario:
                 optional.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
         self._stop_when_quiet()
+        for fault in [each for each in plan.faults if each.kind == RESTORE_FAULT][:1]:
+            self._verdicts = self.verdicts()
+            if all(verdict.passed for verdict in self._verdicts):
+                operator.retire()
+                modes = {name: world.keyspace(name).mode for name in plan.keyspaces()}
+                self._verdicts += (ClusterRestore(world, Random(f"restore {plan.seed}"), modes, fault.params).run(),)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Check the run. The data are not checked if the cluster did not recover or the faults destroyed CP writes."""
+        if self._verdicts:
+            return self._verdicts
         operator, operations = self._operator, self.history().operations
         reason = self._recovery_failure or "rebalancing finished and every member became ready"
         verdicts = [
@@ -281,7 +292,7 @@ class SwarmScenario:
                 results += [each.verdict() for each in (workload.counters, workload.retried_writes) if each is not None]
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in results]
         if self._has_backups and not has_served_wrong_time:
-            verdicts.append(self._backups.verdict(operator.losses.ap_writes_after))
+            verdicts.append(self._backups.verdict(max(operator.losses.ap_writes_after, operator.losses.power_cut_at)))
         # A watcher may have seen an AP write that a fault legitimately destroyed later. Skip the check if that is
         # possible.
         may_have_lost = has_served_wrong_time or (self._plan.mode != "cp" and operator.losses.weak_writes_after >= 0)

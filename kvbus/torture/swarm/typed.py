@@ -56,7 +56,8 @@ class Typed:
         is_ap = self.session.mode == "ap"
         for each in self._operations.history if is_ap else ():
             removes = each.kind in ("remove", "delete", "set")
-            each.is_durable = each.start > losses.safe_after(is_weak=not each.is_strict, removes=removes)
+            safe_after = losses.safe_after(is_weak=not each.is_strict, removes=removes)
+            each.is_durable = each.start > max(safe_after, losses.typed_removals_after if removes else safe_after)
         verdict = check_typed(self._operations.history, is_linearizable=not is_ap)
         return replace(verdict, ok=False, reason=self._unexpected[0]) if self._unexpected else verdict
 

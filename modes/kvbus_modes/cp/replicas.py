@@ -121,6 +121,7 @@ class Replicas:
         # The earliest times for the next step of the scans for corrupt records and for expired records.
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
+        self._has_abstainers = False
         self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes, self.leader_transfer)
         self._expiry_collector = ExpiryCollector(
             self.store.time_index, self.groups, self.store.user_prefixes, self.corrupt_replicas.suspect
@@ -184,6 +185,10 @@ class Replicas:
             self.rebalancer.target.may_have_lost_votes = True
         if self.unrecorded_lost_votes or self._lost_votes_lsn is not None:
             self._record_lost_votes()
+        if self._has_abstainers or tick.diverged_peers:
+            self._has_abstainers = self._links.diverged_peers != 0
+            for group in self.groups.values():
+                group.set_abstainers(self._links.diverged_peers)
         if tick.links:
             for peer in [peer for peer, is_up in tick.links if is_up]:
                 for group in self.groups.values():
@@ -261,8 +266,11 @@ class Replicas:
         """Return whether a learner is its group's only member according to a topology that may be outdated.
 
         Such a replica must not elect itself. The group may have moved or gained members since the data directory was
-        copied, and no other member would take part in the election and notice that.
+        copied, and no other member would take part in the election and notice that. For the same reason, no learner
+        campaigns during an adoption.
         """
+        if self._context.is_adopting():
+            return True
         is_alone = len(self._topology.raft_voters[group.group_id]) == 1
         return is_alone and group.role is not Role.LEADER and not self._context.has_current_topology()
 

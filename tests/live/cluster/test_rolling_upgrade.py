@@ -31,7 +31,8 @@ from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "90804ebf"
+LATEST_RELEASE = "4c37147a"
+WITHOUT_POSITIONS = "90804ebf"
 WITHOUT_HANG_DETECTION = "48741ce0"
 WITHOUT_SORTED_LOADS = "d7f1b7ea"
 WITHOUT_FRAGMENTS = "ae043fd9"
@@ -79,8 +80,10 @@ def identity(cluster, name):
 
 
 def is_upgraded(cluster, name):
-    """Earlier releases do not record their starts."""
-    return "starts" in identity(cluster, name)
+    """Earlier releases run from the extracted source, which ``PYTHONPATH`` names."""
+    return (
+        b"PYTHONPATH=%b" % bytes(cluster.folder.parent) not in Path(f"/proc/{cluster.pid(name)}/environ").read_bytes()
+    )
 
 
 def upgrade(cluster, name, *, empty=False):
@@ -152,7 +155,14 @@ def upgrade_all(cluster):
         pytest.param(LATEST_RELEASE, marks=pytest.mark.slow),
         *(
             pytest.param(each, marks=pytest.mark.long)
-            for each in (WITHOUT_HANG_DETECTION, WITHOUT_SORTED_LOADS, WITHOUT_FRAGMENTS, WITHOUT_SWITCHES, PREVIOUS)
+            for each in (
+                WITHOUT_POSITIONS,
+                WITHOUT_HANG_DETECTION,
+                WITHOUT_SORTED_LOADS,
+                WITHOUT_FRAGMENTS,
+                WITHOUT_SWITCHES,
+                PREVIOUS,
+            )
         ),
     ],
 )
@@ -160,6 +170,7 @@ def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
     with old_cluster(tmp_path, release) as cluster, load(cluster):
         upgrade_all(cluster)
         assert [name for name in cluster.names if identity(cluster, name).keys() & {"filling", "rebuilt_in"}] == []
+        assert all(identity(cluster, name)["met_founders"] for name in cluster.names)
 
 
 @pytest.mark.long

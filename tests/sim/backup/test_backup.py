@@ -6,8 +6,9 @@ from random import Random
 import pytest
 
 from kvbus.backup.survey import survey_members
-from kvbus.backup.targets import REVISION_GAP, next_rev_base, raise_revisions
+from kvbus.backup.targets import raise_revisions
 from kvbus.core.backup.page import Page
+from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base
 from kvbus.errors import Conflict, Corrupt, NoQuorum, Unsupported
 from kvbus.node.backup.handler import PIN_SECONDS
 from kvbus.node.backup.pins import PAGE_RECORDS

@@ -212,13 +212,14 @@ def diverge(world, *, lost_writes, new_writes):
 def test_node_with_the_only_good_data_stops_and_its_data_can_be_saved(seed, lost_writes, new_writes):
     world = cluster(seed)
     keys = diverge(world, lost_writes=lost_writes, new_writes=new_writes)
-    world.timeline.run(20, until=lambda: not all(each.is_up for each in world.processes.values()))
+    world.timeline.run(20, until=lambda: bool(events(world, "n2", "fatal")))
     (fatal,) = events(world, "n2", "fatal")
     assert "Keep its data directory" in fatal["error"]
     assert "--cl one --node n2" in fatal["error"]
 
-    world.start("n2")
     world.timeline.run(10)
+    assert world.client("n1", keyspace="ledger").get(b"new 0").values == [b"value"]
+    assert world.processes["n1"].node.is_ready()
     assert world.processes["n2"].node.unready_reasons()["not_accepted"] == fatal["error"]
     with pytest.raises(ShuttingDown, match="Keep its data directory"):
         world.client("n2").put(b"key", b"value")

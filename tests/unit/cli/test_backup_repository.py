@@ -68,6 +68,29 @@ def test_backup_without_a_manifest_is_not_listed(tmp_path):
     assert (done.exit_code, done.stdout) == (3, "")
 
 
+def test_keep_spares_an_object_that_another_backup_writes_after_the_listing(tmp_path, monkeypatch):
+    repository = Repository(str(tmp_path))
+    old = store(repository, 1, b"old")
+    (stored,) = old.objects
+    path = tmp_path / "objects" / stored.name
+    os.utime(path, (time.time() - 2 * DAY_SECONDS,) * 2)
+    new, files = store(repository, 2, b"new"), DirectoryStore.files
+
+    def list_and_write(self, folder):
+        listed = list(files(self, folder))
+        if folder == "objects":
+            path.touch()
+        return iter(listed)
+
+    monkeypatch.setattr(DirectoryStore, "files", list_and_write)
+    assert repository.prune(1, new, [old.name], list(new.keyspaces)).deleted == [old.name]
+    repository.check_objects(old)
+    path.unlink()
+    monkeypatch.undo()
+    with pytest.raises(CorruptBackup, match="run the command again"):
+        repository.check_objects(old)
+
+
 def test_new_backup_repairs_an_object_that_it_shares(tmp_path):
     repository = Repository(str(tmp_path))
     (stored,) = store(repository, 1, b"v").objects

@@ -31,7 +31,7 @@ class Members:
         self.config = config
         self.asked: list[tuple[object, str]] = []
 
-    def take_in(self, addresses: object, voter: str) -> tuple[Document, str]:
+    def take_in(self, addresses: object, voter: str, lineage: str) -> tuple[Document, str]:
         self.asked.append((addresses, voter))
         mine = next(each for each in self.config.members if each.name == self.config.name)
         self.document = add_member(self.document, mine, voter or "new")

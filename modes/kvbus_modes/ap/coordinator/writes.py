@@ -11,6 +11,7 @@ versions, and they decide which writes are repeated if a replica reports version
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from math import ceil
 from typing import Final
@@ -131,6 +132,10 @@ class WriteCoordinator:
             for chosen in (sorted(set(range(len(keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
             return
+        if self._replica.stale_before:
+            # The new records would carry the stale versions to the other replicas. A full disk fails the write below.
+            with suppress(ReadOnly):
+                self._replica.discard_stale(keys)
         try:
             current = self._replica.multi_get(keys)
         except CorruptionError as error:

@@ -121,8 +121,7 @@ class AntiEntropy:
         if ANTI_ENTROPY_JOB in tick.jobs:
             self.trees.expire_old(tick.now)
         if tick.is_rebuilding and not self._replica.is_rebuilding:
-            self._rebuild.start()
-            self._to_repeat = list(self._shared)
+            self.restart_rebuild()
         is_requested = REPAIR_NOW in tick.jobs
         is_due = is_requested or ANTI_ENTROPY_JOB in tick.jobs
         for peer, is_up in tick.links:
@@ -158,11 +157,16 @@ class AntiEntropy:
                     is_rebuilding or is_requested or (peer in reconnected and not self._cross_dc_pairs.is_remote(peer))
                 )
                 self.exchange(peer, out, kind=WorkKind.TRANSFER if is_catch_up else WorkKind.ANTI_ENTROPY)
-            for partition in tick.repairs:
+            for partition in () if self._replica.stale_before else tick.repairs:
                 if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
                     self._background_tasks.start(
                         PARTITION_EXCHANGE_TASK, peer, self._exchange_one(peer, partition), out, kind=WorkKind.TRANSFER
                     )
+
+    def restart_rebuild(self) -> None:
+        """Begin a rebuild, in which only new exchanges count."""
+        self._rebuild.start()
+        self._to_repeat = list(self._shared)
 
     def restart_timed_out(self, now: float, out: Effects) -> None:
         """Restart the exchanges with peers that have not responded to a request."""
@@ -175,6 +179,8 @@ class AntiEntropy:
         The rebuild does not finish while a partition is moving away from this node. That partition is not rebuilt, so
         this node must keep reporting to the new owner that its copy is incomplete.
         """
+        if self._replica.stale_before:
+            return
         if self._to_repeat:
             busy = self._background_tasks.peers(EXCHANGE_TASK)
             for peer in self._to_repeat:
@@ -194,6 +200,7 @@ class AntiEntropy:
         """
         if (
             self._shared.get(peer)
+            and not self._replica.stale_before
             and self._links.reachable() >> peer & 1
             and peer not in self._background_tasks.peers(EXCHANGE_TASK)
         ):
@@ -213,7 +220,7 @@ class AntiEntropy:
         if head.kind == frames.WANTED and head.flags & frames.AFTER_HINTS and self._cross_dc_pairs.expects_hints:
             out.send_peer(peer, self._background_tasks.refusal(head.batch))
             return
-        if head.space in self._topology.dropped_spaces:
+        if head.space in self._topology.dropped_spaces or self._replica.stale_before:
             if head.kind == frames.WANTED and not frames.decode_wanted(frame):
                 # The request only confirms that earlier frames were delivered.
                 self._background_tasks.start(

@@ -229,6 +229,13 @@ class BackgroundTasks:
             if task.peer in peers or task.awaited_peer in peers:
                 del self.in_flight[batch]
 
+    def cancel(self, name: str) -> None:
+        """Cancel the tasks with this name."""
+        for task in [each for each in self.ready if each.name == name]:
+            self.ready.remove(task)
+        for batch in [batch for batch, task in self.in_flight.items() if task.name == name]:
+            del self.in_flight[batch]
+
     def cancel_timed_out(self, now: float, out: Effects) -> set[NodeIndex]:
         """Cancel the tasks whose request has timed out, and return the peers that did not respond.
 

@@ -64,6 +64,8 @@ class Rebuild:
         self._rebuilt: set[bytes] = set()
         # The mask of the peers that are still needed, or None if it must be recomputed.
         self._awaited: NodeMask | None = None
+        # The value of ``Links.diverged_peers`` with which ``_awaited`` was computed.
+        self._diverged: NodeMask = 0
 
     def start(self) -> None:
         """Start a rebuild and discard any earlier progress."""
@@ -118,7 +120,8 @@ class Rebuild:
         if not self._context.has_current_topology():
             self.blocked_by, self._awaited = 0, None
             return False
-        if self._awaited is None:
+        if self._awaited is None or self._diverged != self._context.links.diverged_peers:
+            self._diverged = self._context.links.diverged_peers
             self._awaited = self._note_rebuilt()
         return not self._awaited
 
@@ -134,7 +137,7 @@ class Rebuild:
             prefixes = (keyspace.engine_head(partition) for keyspace in self._keyspaces.values())
             for prefix in prefixes:
                 if owners & me and prefix not in self._rebuilt:
-                    missing = owners & topology.member_mask & ~me & ~self._compared.get(prefix, 0)
+                    missing = owners & topology.member_mask & ~(me | self._diverged | self._compared.get(prefix, 0))
                     awaited |= missing
                     unread |= missing & ~self._salvaged.get(prefix, 0)
                     if not missing:

@@ -40,7 +40,7 @@ from kvbus_modes.ap.frames import fitting_prefix
 from kvbus_modes.ap.merkle import BUCKETS, Tree, bucket_of, fingerprint
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.anti_entropy_frames import KeyRange, KeysRequest, SumsRequest
-from kvbus_modes.ap.repair.background import PeerCannotServe, PeerCorrupt, PeerRequest, Work
+from kvbus_modes.ap.repair.background import COMMIT, PeerCannotServe, PeerCorrupt, PeerRequest, Work
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.repair.partition_streaming import fetch, is_nearly_empty, receive, serve_pages
@@ -72,6 +72,8 @@ class Direction(Enum):
     BOTH = auto()
     SEND = auto()
     FETCH = auto()
+    REPLACE = auto()
+    """Like ``FETCH``, but the initiator first discards its stale versions of each key that differs."""
 
 
 @dataclass(slots=True)
@@ -177,7 +179,7 @@ class Reconciler:
         if (
             comparison.unsettled
             and is_far_behind
-            and (direction is Direction.FETCH or (direction is Direction.BOTH and is_local))
+            and (direction in (Direction.FETCH, Direction.REPLACE) or (direction is Direction.BOTH and is_local))
             and not self._replica.reserve.is_low
         ):
             yield from self._stream(peer, keyspace, partition)
@@ -244,15 +246,20 @@ class Reconciler:
         """Send and fetch the records that differ in the range that the peer has listed. Return whether any did."""
         wanted, unsent, slices, has_sent = listed.fingerprints, list[bytes](), 0, False
         shared: list[bytes] = []
+        discarded: dict[bytes, bytes] = {}
+        direction = Direction.FETCH if comparison.direction is Direction.REPLACE else comparison.direction
         for local, resume, is_time_up in self._fingerprints(request, listed.resume):
             slices += 1
+            if comparison.direction is Direction.REPLACE and (stale := self._discard_differing(local, wanted)):
+                discarded |= {key: record for key, record in stale.items() if key in wanted}
+                yield COMMIT
             for key, value in local.items():
                 if wanted.get(key) == value:
                     del wanted[key]
                     continue
-                if comparison.direction is not Direction.FETCH and (key in wanted or not comparison.is_refused):
+                if direction is not Direction.FETCH and (key in wanted or not comparison.is_refused):
                     unsent.append(key)
-                if comparison.direction is (Direction.SEND if key in wanted else Direction.FETCH):
+                if direction is (Direction.SEND if key in wanted else Direction.FETCH):
                     comparison.offsets[bucket_of(key)] -= value
                 elif key in wanted:
                     shared.append(key)
@@ -272,7 +279,20 @@ class Reconciler:
         elif fetched := shared if comparison.is_refused else list(wanted):
             with self._noting_refusal(comparison):
                 yield PeerRequest(frames.WANTED, space_of_key(request.start), pack_full_column(fetched))
+        if discarded:
+            self._replica.restore_shared(discarded)
+            yield COMMIT
         return has_sent or bool(wanted)
+
+    def _discard_differing(self, local: dict[bytes, int], listed: Mapping[bytes, int]) -> dict[bytes, bytes]:
+        """Discard the stale versions of the keys whose fingerprints differ, and update ``local`` to match."""
+        stale = self._replica.discard_stale([key for key, value in local.items() if listed.get(key) != value])
+        for key, record in zip(stale, self._replica.current_records(list(stale)), strict=True):
+            if record is None:
+                del local[key]
+            else:
+                local[key] = fingerprint(key, record)
+        return stale
 
     @contextmanager
     def _noting_refusal(self, comparison: _Comparison) -> Generator[None]:

@@ -89,6 +89,8 @@ class PeerRequestHandler:
             if flags & frames.WITH_VALUES:
                 # A typed removal relies on its quorum to report the earlier writes, which this node may have lost.
                 failed = list(range(len(keys)))
+                if replica.stale_before:
+                    extra_siblings = {}
             elif flags & frames.REPLACES:
                 # So does a delete without a context. A put that misses a version only leaves a sibling.
                 failed = sorted({*failed, *deletes_among(records)})

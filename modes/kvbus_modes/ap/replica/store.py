@@ -25,10 +25,12 @@ from kvbus_modes.ap.frames import NO_DIGEST, UNREADABLE, write_digest, write_pay
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.replica.tree_changes import ChangeTracker
 from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
+from kvbus_modes.ap.versions.context import Dot
 from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted, may_die
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.overwrites import MANY, can_replace
 from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
+from kvbus_modes.ap.versions.record import since, spans
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
@@ -75,6 +77,10 @@ class Replica:
         self.unreconciled_peers: NodeMask = 0
         # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
         self.is_rebuilding = is_rebuilding
+        # Unless this is 0, versions with an earlier timestamp come from a disk image and must not leave the node. The
+        # partitions with a key prefix in ``filtered`` are exempt. See :mod:`~kvbus_modes.ap.repair.stale_records`.
+        self.stale_before = 0
+        self.filtered: set[bytes] = set()
         self.time_index = TimeIndex(engine, RECORD_TIMES)
         self.multi_get = engine.multi_get
         self.scan = engine.scan
@@ -395,6 +401,38 @@ class Replica:
             self.changes.record(keys, list(current.values()), None)
             note_removed(self._epoch_lease, current.values())
 
+    def discard_stale(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        """Remove the stale versions of ``keys``, and return the previous records of the keys that had some.
+
+        The caller must request the commit.
+
+        Raises:
+            ReadOnly: The disk is full.
+        """
+        keys = [key for key in dict.fromkeys(keys) if key[:ENGINE_HEAD_BYTES] not in self.filtered]
+        current = {key: record for key, record in zip(keys, self.current_records(keys), strict=True) if record}
+        kept = {key: rest for key, record in current.items() if (rest := since(record, self.stale_before)) != record}
+        if reduced := {key: rest for key, rest in kept.items() if rest}:
+            reduced_keys, records = list(reduced), list(reduced.values())
+            self.store(reduced_keys, records, write_payload(reduced_keys, records), None, Effects())
+        self.remove({key: current[key] for key in kept if key not in reduced})
+        if kept:
+            # Only a wrong clock makes a version of this lease stale, but its dot must never be issued again.
+            self._epoch_lease.end()
+        return {key: current[key] for key in kept}
+
+    def restore_shared(self, discarded: dict[bytes, bytes]) -> None:
+        """Merge in each result of :meth:`discard_stale` whose versions a peer has sent again.
+
+        A touch keeps a version's timestamp, so the discarded copy may have held a recent one.
+
+        Raises:
+            ReadOnly: The disk is full.
+        """
+        records = zip(discarded.items(), self.current_records(list(discarded)), strict=True)
+        shared = {key: old for (key, old), new in records if new and _dots(old) <= _dots(new)}
+        self.repair(list(shared), list(shared.values()), Effects())
+
     def drop(self, prefix: bytes) -> bool:
         """Remove a partition without reading it. Return False, and do nothing, while writes await a commit.
 
@@ -421,6 +459,10 @@ def _summarize(prunable_actors: int, keys: list[bytes], records: list[bytes]) ->
     tree.add(zip(keys, records, strict=True))
     are_short = not may_be_prunable(records, prunable_actors)
     return tree, [] if are_short else keys_to_prune(zip(keys, records, strict=True), prunable_actors)
+
+
+def _dots(record: bytes) -> set[Dot]:
+    return {span.dot for span in spans(record)}
 
 
 def _extra_siblings(keys: list[bytes], merged: list[bytes], received: list[bytes]) -> ExtraSiblings:

@@ -117,6 +117,12 @@ def latest(record: bytes, sibling_spans: Sequence[Span]) -> Span:
     return max(sibling_spans, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
 
 
+def since(record: bytes, timestamp: int) -> bytes | None:
+    """Return ``record`` without the siblings that are older than ``timestamp``, or None if it has no others."""
+    kept = [span for span in spans(record) if SIBLING.unpack_from(record, span.begin)[3] >= timestamp]
+    return assemble([record[span.begin : span.end] for span in kept]) if kept else None
+
+
 def timestamp_and_expiry(data: bytes, begin: int) -> tuple[int, float]:
     """Return the timestamp and the expiry of the sibling at offset ``begin``. The expiry is infinite if it has none."""
     timestamp, flags, _, _ = _AFTER_DOT.unpack_from(data, begin + ENTRY_BYTES)

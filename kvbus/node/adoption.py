@@ -1,0 +1,115 @@
+"""Adoption, which turns restored or copied data directories into a cluster of their own.
+
+``kvbus adopt`` moves a directory into a new lineage (see :mod:`kvbus.cluster.lineage`). The node then starts as a copy,
+takes the members' addresses from its file and serves no clients. When all members have met, they decide a topology
+document that raises the revisions and records the lineage, which completes the adoption.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvbus.cluster.lineage import lineage_of, translate_id
+from kvbus.config.loader import NodeConfig
+from kvbus.core.topology import Member
+from kvbus.core.topology.document import Document
+from kvbus.errors import ConfigError
+from kvbus.node.identity import IDENTITY_NAME, IdentityFile, NodeIdentity
+from kvbus.node.topology_file import ReservedSpace, TopologyFile
+from kvbus.ports.disk import HeldDisk
+from kvbus.wire.handshake import KnownPeer
+
+_NO_STAMP = "adopted"
+"""No disk has this stamp, so the directory starts as a copy."""
+
+
+def adopt_directory(disk: HeldDisk, config: NodeConfig, token: str) -> bool:
+    """Mark a stopped node's data directory as adopted. Return False if it already has the lineage of ``token``.
+
+    Raises:
+        ConfigError: The directory is empty, belongs to another node or has diverged, or the file omits an address.
+        CorruptionError: ``node.json`` or ``topology.json`` cannot be read.
+    """
+    file, lineage = IdentityFile(disk, config.data_dir), lineage_of(token)
+    if (identity := file.read()) is None:
+        raise ConfigError(
+            f"{config.data_dir} has no {IDENTITY_NAME}, so there is nothing to adopt; restore the node's data there, "
+            "or start the node with an empty directory to have it rebuilt"
+        )
+    file.check_owner(identity, config.cluster, config.name)
+    if identity.lineage == lineage:
+        return False
+    if identity.divergence:
+        raise ConfigError(
+            f"the CP data in {config.data_dir} contradicts that of the other members; restore the snapshots of all "
+            "nodes again, and adopt them before you start any node"
+        )
+    if (document := TopologyFile(disk, config.data_dir).read(must_exist=identity.is_topology_saved)) is not None:
+        # Report a missing address now, instead of at the start.
+        with_file_addresses(document, config)
+    ReservedSpace(disk).write(lambda: file.save(_in_lineage(identity, lineage)))
+    return True
+
+
+def _in_lineage(identity: NodeIdentity, lineage: str) -> NodeIdentity:
+    """Return the identity with translated ids, and without any evidence that an image is older than another."""
+
+    def translate(node_id: str) -> str:
+        return translate_id(node_id, identity.lineage, lineage)
+
+    peers = {name: KnownPeer(translate(each.node_id), 0, each.features) for name, each in identity.known_peers.items()}
+    return replace(
+        identity,
+        lineage=lineage,
+        node_id=translate(identity.node_id),
+        former_ids=tuple(map(translate, identity.former_ids)),
+        known_peers=peers,
+        peer_positions={},
+        loss="",
+        stamp=_NO_STAMP,
+    )
+
+
+def lists_new_addresses(config: NodeConfig, document: Document) -> list[str]:
+    """Return the members to which the file gives addresses that the cluster does not know them by.
+
+    A file keeps the addresses with which the cluster was created even after other members have moved.
+    """
+    stored = {document.entries[node].member.name: document.entries[node].member for node in document.current_members()}
+    founders = {member.name: member for member in document.founders if member.name != config.name}
+    return [
+        member.name
+        for member in config.members
+        if member.name in stored
+        and _addresses(member) not in (_addresses(stored[member.name]), _addresses(founders.get(member.name)))
+    ]
+
+
+def with_file_addresses(document: Document, config: NodeConfig) -> Document:
+    """Return ``document`` with the addresses of the file, if the file has new ones. The epoch is unchanged.
+
+    Every node edits its own copy of the document, so all files must list the same members.
+
+    Raises:
+        ConfigError: The file has new addresses and omits a member, which the node would dial in the original cluster.
+    """
+    if not lists_new_addresses(config, document):
+        return document
+    listed = {member.name: member for member in config.members}
+    names = [document.entries[node].member.name for node in document.current_members()]
+    if missing := [name for name in names if name not in listed]:
+        raise ConfigError(
+            f"the configuration has new addresses, but none for {', '.join(missing)}; list all members in [cluster] "
+            "initial_members in the file of every node, and remove [cluster] join"
+        )
+
+    def moved(member: Member) -> Member:
+        new = listed.get(member.name, member)
+        return replace(member, client=new.client, peer=new.peer, gossip=new.gossip)
+
+    entries = tuple(replace(entry, member=moved(entry.member)) for entry in document.entries)
+    return replace(document, entries=entries, founders=tuple(map(moved, document.founders)))
+
+
+def _addresses(member: Member | None) -> tuple[str, ...]:
+    return () if member is None else (member.client, member.peer, member.gossip)

@@ -1,0 +1,99 @@
+"""A rolled-back node is rebuilt like an empty one, unless its records may be needed."""
+
+from kvbus.sim.disk import MemoryDisk
+from tests.sim.rollback_matrix import KEYS, await_ready, restart
+from tests.sim.worlds import settled_world
+
+COLLECTION_SECONDS = 25
+
+
+def deleting_cluster(nodes=3):
+    world = settled_world(nodes, seed=1, partitions=8, tombstone_grace_seconds=4)
+    await_ready(world)
+    return world
+
+
+def delete_after_image(world):
+    """Return an image of n1 with ``KEYS``, which are then deleted and collected. The first key is written again."""
+    with world.client("n2") as client:
+        client.put_many(dict.fromkeys([*KEYS, b"kept"], b"old"), cl="all", raise_on_error=True)
+        image = world.take_image("n1")
+        client.delete_many(KEYS, raise_on_error=True)
+        world.timeline.run(COLLECTION_SECONDS)
+        assert world.processes["n2"].metrics.collected_keys_total == len(KEYS)
+        client.put(KEYS[0], b"written again")
+    return image
+
+
+def test_rolled_back_node_keeps_its_own_new_writes_but_revives_no_deleted_key():
+    world = deleting_cluster()
+    image = delete_after_image(world)
+    world.partition("n1")
+    world.roll_back("n1", image)
+    world.timeline.run(3)
+    with world.client("n1") as client:
+        client.put(b"alone", b"new")
+        client.put(KEYS[1], b"sibling", ctx=b"")
+        assert client.touch(b"kept", ttl_ms=3_600_000)
+    world.timeline.run(6)
+    restart(world, "n1")
+    world.heal()
+    world.timeline.run(3)
+    await_ready(world)
+    world.timeline.run(5)
+    world.kill("n1")
+    with world.client("n2") as client:
+        found = dict(zip(KEYS, (reply.values for reply in client.get_many(KEYS)), strict=True))
+        assert found == {**{key: [] for key in KEYS}, KEYS[0]: [b"written again"], KEYS[1]: [b"sibling"]}
+        assert client.get(b"alone").values == [b"new"]
+        assert client.get(b"kept", with_ttl=True).ttl_ms is not None
+
+
+def test_write_through_a_rolled_back_node_spreads_no_stale_sibling():
+    world = deleting_cluster()
+    image = delete_after_image(world)
+    # The node cannot compare its records while an owner is down.
+    world.kill("n3")
+    world.roll_back("n1", image)
+    world.timeline.run(8)
+    world.client("n1").put(KEYS[1], b"new", ctx=b"")
+    assert [reply.values for reply in world.client("n2").get_many(KEYS[1:3])] == [[b"new"], []]
+
+
+def test_rolled_back_node_keeps_its_records_if_another_owner_is_rebuilding():
+    world = deleting_cluster()
+    world.kill("n3")
+    world.client("n1").put(b"rare", b"value")
+    image = world.take_image("n1")
+    world.client("n1").put(b"later", b"value")
+    world.timeline.run(6)
+    world.roll_back("n1", image)
+    world.timeline.run(3)
+    assert world.processes["n1"].node.stats()["rolled_back"]
+    # The image now has the only replica of the key, because n3 has missed it.
+    world.skip_directory_wait()
+    world.roll_back("n2", MemoryDisk())
+    world.start("n3")
+    world.timeline.run(3)
+    await_ready(world)
+    assert world.client("n2").get(b"rare", cl="all").values == [b"value"]
+
+
+def test_hints_in_an_image_revive_no_deleted_key():
+    world = deleting_cluster(nodes=4)
+    key = next(key for key in (b"%d" % number for number in range(100)) if "n1" not in world.owners("default", key))
+    owners = world.owners("default", key)
+    for name in owners[1:]:
+        world.kill(name)
+    world.timeline.run(1)
+    assert world.client(owners[0]).put(key, b"hinted").degraded
+    image = world.take_image("n1")
+    for name in owners[1:]:
+        world.start(name)
+    world.timeline.run(5)
+    world.client(owners[0]).delete(key, cl="all")
+    world.timeline.run(COLLECTION_SECONDS)
+    world.roll_back("n1", image)
+    world.timeline.run(10)
+    await_ready(world)
+    assert world.client(owners[0]).get(key, cl="all").values == []
