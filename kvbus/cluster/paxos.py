@@ -326,7 +326,7 @@ class Paxos:
         write_failures = [document.entries[node].member.name for node in missing if node in self._write_failures]
         needed, fix = "a majority", ""
         if self._needs_all_members() or (document.epoch == FIRST_EPOCH and 2 * len(missing) < len(document.voters())):
-            needed, fix = "all members, as it is the first one and they have not all met", " (start it, or upgrade it)"
+            needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
             if len(silent) > 1 and 2 * len(silent) >= len(document.voters()):
                 fix = " (too many to force-remove: start or upgrade them, with empty data directories if necessary)"
             elif len(silent) > 1:

@@ -20,8 +20,8 @@ from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
-from kvbus.node.adoption import lists_new_addresses, with_file_addresses
 from kvbus.node.assembly import Assembly, has_keys, layout, with_layout
+from kvbus.node.backup.adoption import lists_new_addresses, with_file_addresses
 from kvbus.node.identity import IdentityFile, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states

@@ -23,7 +23,7 @@ from kvbus.core.topology.document import decode_document
 from kvbus.core.topology.features import FEATURES
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.node.adoption import adopt_directory
+from kvbus.node.backup.adoption import adopt_directory
 from kvbus.node.data_directory import Join, topology_of
 from kvbus.node.digests import replica_digests
 from kvbus.plugins import capabilities_of, mode_plugin

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvbus.cluster.rollback_detector import Position, RollbackDetector
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.node import adoption
+from kvbus.node.backup import adoption
 from kvbus.torture.plan import SWARM
 from kvbus.wire.handshake import Handshake
 from kvbus_storage.log import format as log_format

@@ -1,1 +1,1 @@
-"""The node's part of a backup: it keeps storage engine snapshots open, and serves their records in pages."""
+"""The node's part of backups and restores: it serves the records of engine snapshots, and adopts disk images."""

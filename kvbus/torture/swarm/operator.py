@@ -27,8 +27,8 @@ from kvbus.torture.config_files import edit_file
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.clocks import WrongClocks
-from kvbus.torture.swarm.clones import Clone
 from kvbus.torture.swarm.losses import Losses
+from kvbus.torture.swarm.restores.clones import Clone
 from kvbus.torture.swarm.rollbacks import Rollback, newest_segment
 
 _POLL_SECONDS = 0.1

@@ -28,11 +28,11 @@ from kvbus.torture.plan import LIVENESS, Plan
 from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.ballast import BALLAST_FAULT, Ballast
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
-from kvbus.torture.swarm.cluster_restore import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.restores.whole_cluster import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching

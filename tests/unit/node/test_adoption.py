@@ -11,7 +11,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Member
 from kvbus.core.topology.changes import add_member
 from kvbus.errors import ConfigError
-from kvbus.node.adoption import adopt_directory
+from kvbus.node.backup.adoption import adopt_directory
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.sim.disk import MemoryDisk
 

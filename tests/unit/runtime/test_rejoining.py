@@ -50,7 +50,7 @@ def fill(folder, document):
     """Make ``folder`` the data directory of node d, which last saw ``document``."""
     with closing(OsDisk(folder)) as disk:
         directory = DataDirectory(
-            disk, settings(folder), print, wall_ms=int(time() * 1000), join=lambda members, voter: (JOINED, "old")
+            disk, settings(folder), print, wall_ms=int(time() * 1000), join=lambda *request: (JOINED, "old")
         )
         directory.save_topology(replace(directory.paxos_state, document=document))
         IdentityFile(disk, "").save(replace(directory.identity, known_peers={"a": KnownPeer("id of a", 1)}))

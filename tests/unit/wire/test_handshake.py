@@ -141,7 +141,7 @@ def test_hellos_round_trip() -> None:
 @pytest.mark.parametrize("name", Hello.__slots__)
 @pytest.mark.parametrize("value", [None, -1, 1.5, b"x", [], True])
 def test_a_field_of_another_type_is_rejected(name: str, value: object) -> None:
-    if name == "joined" and value is True:
+    if name in ("joined", "is_unchanged") and value is True:
         value = 1
     if name in ("former_ids", "features", "other_agreements") and value == []:
         value = [1]

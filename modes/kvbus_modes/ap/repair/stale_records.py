@@ -86,8 +86,8 @@ class StaleRecordFilter:
         # Maps each peer that has responded to the partitions of which it has a complete replica.
         complete: dict[NodeIndex, frozenset[int]] = {}
         keyspaces = list(self._keyspaces.values())
-        for peer in self._topology.state.current_members() if keyspaces else ():
-            if peer != self._context.me and self._context.links.reachable() >> peer & 1:
+        for peer in self._topology.state.current_members():
+            if keyspaces and peer != self._context.me and self._context.links.reachable() >> peer & 1:
                 with suppress(PeerCannotServe):
                     response = yield PeerRequest(frames.ROOTS, keyspaces[0].space, b"", peer)
                     complete[peer] = frozenset(frames.decode_numbers(response))

@@ -1,4 +1,4 @@
-"""``kvbus adopt``: mark a restored or copied data directory. See :mod:`kvbus.node.adoption`."""
+"""``kvbus adopt``: mark a restored or copied data directory. See :mod:`kvbus.node.backup.adoption`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def adopt(
     original cluster. Repeating the command with the same token changes nothing.
     """
     from kvbus.config.loader import load_config
-    from kvbus.node.adoption import adopt_directory
+    from kvbus.node.backup.adoption import adopt_directory
     from kvbus.runtime.disk.os_disk import OsDisk
 
     with report_errors(Output.TABLE):
