@@ -70,6 +70,7 @@ _NIGHTLY = (
     "sim/client/test_job_store.py",
     "sim/client/test_lock_sharing.py",
     "sim/client/test_seeded_tests.py",
+    "sim/client/test_service_recipe.py",
     "sim/client/test_tracing.py",
     "sim/client/test_watch.py",
     "sim/cluster/test_data_centres.py",

@@ -146,7 +146,9 @@ class PageWriter:
         get = partial(self._client.get, keyspace=self._keyspace, any_type=self._into_typed)
         reads = await with_retries([partial(get, row.key) for row in rows])
         replies = zip(rows, reads, strict=True)
-        absent = {row.key: reply for row, reply in replies if reply and not (reply.values or reply.typed_value)}
+        absent = {
+            row.key: reply for row, reply in replies if reply is not None and not (reply.values or reply.typed_value)
+        }
         writes = [row for row in (*rows, *siblings) if row.key in absent]
         conflicts = (await self._write_rows(writes, lambda row: self._create(row, absent[row.key]))).count(None)
         missing = _missing_siblings(rows, siblings, reads) if self._is_repeat else []

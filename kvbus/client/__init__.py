@@ -16,24 +16,31 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
+    from kvbus.client.aio.collection import AsyncCollection
     from kvbus.client.aio.lock import AsyncLock
     from kvbus.client.api.lease import lock_value
     from kvbus.client.api.transactions import AsyncTransaction, Transaction
-    from kvbus.client.failures import LockLost, LockTimeout, Siblings, Unreachable
+    from kvbus.client.collection.view import Page
+    from kvbus.client.failures import InvalidValue, LockLost, LockTimeout, Siblings, Unreachable
     from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
+    from kvbus.client.sync.collection import Collection
     from kvbus.client.sync.lock import Lock
     from kvbus.core.typed.values import TypedValue
 
 __all__ = [
     "AsyncClient",
+    "AsyncCollection",
     "AsyncLock",
     "AsyncTransaction",
     "Client",
+    "Collection",
     "GetReply",
+    "InvalidValue",
     "Lock",
     "LockLost",
     "LockTimeout",
+    "Page",
     "PutReply",
     "ScanEntry",
     "Siblings",
@@ -49,6 +56,10 @@ __all__ = [
 _MODULES = {
     "AsyncClient": "kvbus.client.aio.client",
     "Client": "kvbus.client.sync.client",
+    "AsyncCollection": "kvbus.client.aio.collection",
+    "Collection": "kvbus.client.sync.collection",
+    "Page": "kvbus.client.collection.view",
+    "InvalidValue": "kvbus.client.failures",
     "GetReply": "kvbus.client.replies",
     "AsyncLock": "kvbus.client.aio.lock",
     "Lock": "kvbus.client.sync.lock",

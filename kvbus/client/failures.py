@@ -24,6 +24,22 @@ class Siblings(KvbusError):
         return type(self), (self.values, self.ctx)
 
 
+class InvalidValue(KvbusError, ValueError):
+    """A value does not fit the type of its collection, or the ``result_type`` of its transaction.
+
+    Args:
+        key: The value's key.
+        problem: What is wrong with the value.
+    """
+
+    def __init__(self, key: object, problem: str) -> None:
+        super().__init__(f"key {key!r}: {problem}")
+        self.key, self.problem = key, problem
+
+    def __reduce__(self) -> tuple[type[InvalidValue], tuple[object, str]]:
+        return type(self), (self.key, self.problem)
+
+
 class Unreachable(ClientError):
     """The request was not sent before its deadline, because no node was reachable.
 

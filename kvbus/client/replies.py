@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import repeat
 from typing import NamedTuple, TypeVar, cast
+from warnings import warn
 
 from kvbus.client.failures import Siblings
 from kvbus.core.operations import OPERATIONS
@@ -81,6 +82,13 @@ class GetReply(NamedTuple):
     acks: int | None = None
     receipt: Fields | None = None
     explain: Fields | None = None
+
+    def __bool__(self) -> bool:
+        """Return True, as every tuple with fields does, but warn if the key does not exist."""
+        if not (self.values or self.typed_value):
+            advice = "test reply.value is not None, or use exists() or a collection"
+            warn(f"the reply of get() is true even though the key does not exist; {advice}", stacklevel=2)
+        return True
 
     @property
     def rev(self) -> int | None:
@@ -204,6 +212,11 @@ class ScanEntry(NamedTuple):
     degraded: bool = False
 
     @property
+    def rev(self) -> int | None:
+        """The key's revision, for use with ``cas``. It is None unless ``with_rev`` was set."""
+        return getattr(self, "revision", None)
+
+    @property
     def ttls_ms(self) -> list[int | None]:
         """The remaining TTL of each value in ms, or None for a value without a TTL. It requires ``with_ttl=True``.
 
@@ -241,6 +254,13 @@ class ExpiringEntry(ScanEntry):
     """A scan entry with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
 
     lives: list[int | None]
+
+
+def revised_entry(key: bytes, reply: GetReply) -> ScanEntry:
+    """Return the scan entry of a key that was read separately, with the revision and the TTL of that read."""
+    entry = (CollectionEntry if isinstance(reply, CollectionGet) else ExpiringEntry)(key, reply.values)
+    vars(entry).update(vars(reply))
+    return entry
 
 
 class TxnReply(NamedTuple):

@@ -76,7 +76,7 @@ class ClientShell:
         self._network = network
         self._port = port
         self._connections: dict[str, SimConnection] = {}
-        self._flush_scheduled = self._sweep_scheduled = False
+        self._flush_scheduled = self._sweep_scheduled = self._is_closed = False
         # The time of the latest flush, if it sent nothing.
         self._empty_flush_at: float | None = None
         network.colocate(end, beside)
@@ -111,6 +111,7 @@ class ClientShell:
 
     def close(self) -> None:
         """Complete the operations in flight and close all connections."""
+        self._is_closed = True
         self.machine.close()
         for connection in self._connections.values():
             self._network.disconnect(connection)
@@ -152,6 +153,8 @@ class ClientShell:
 
     def _flush(self) -> None:
         self._flush_scheduled = False
+        if self._is_closed:
+            return
         now = self.timeline.now
         sends = self.machine.flush(now)
         for address, request_id, body in sends:

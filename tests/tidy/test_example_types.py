@@ -16,6 +16,8 @@ async def application(cluster: Cluster, client: AsyncClient) -> None:
     assert_type(cluster.client().delete_many([], raise_on_error=True), list[PutReply])
     assert_type(await client.get_many([], raise_on_error=True), list[GetReply])
     assert_type(await client.put_many({}), list[PutReply | ClientError])
+    assert_type(cluster.client().collection("a/", list[int]).get(("acme", 7)), list[int] | None)
+    assert_type((await client.collection("a/", str).page()).items[0].value, str)
 """
 
 

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.aio.call_order import CallOrder
+from kvbus.client.aio.collection import AsyncCollection
 from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
 from kvbus.client.aio.lock import AsyncLock
@@ -52,6 +53,7 @@ from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
 from kvbus.client.api.watch import Watch
+from kvbus.client.collection.view import View
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import Routing
@@ -75,25 +77,8 @@ class AsyncClient:
     Operations that are issued in the same iteration of the event loop are batched. A cancelled operation may still be
     applied.
 
-    An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
-    applied.
-
-    Args:
-        addresses: The addresses of one or more nodes, as ``tcp://host:port``. The client discovers the other nodes.
-        keyspace: The keyspace for operations that do not name one.
-        deadline_ms: The timeout in milliseconds for operations that do not set one.
-        routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the first
-            reachable address.
-        packing: Whether operations that are issued together are batched into shared requests.
-        expected: The identity of the node that must respond at each address, if known. Nodes at other addresses must
-            belong to the cluster of the first node that the client uses.
-        key: The path or the contents of a secured cluster's credentials file. The default is the environment
-            variable ``KVBUS_KEY``. An empty string means no credentials.
-        retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known or their deadline
-            has passed. Each write takes effect at most once. Writes to AP keyspaces are never repeated.
-
-    Raises:
-        ConfigError: An address is malformed, or the credentials file cannot be used.
+    The arguments, the methods and the errors are those of :class:`Client`. Errors from the cluster are raised when you
+    await the future.
 
     Example::
 
@@ -146,28 +131,7 @@ class AsyncClient:
         key: str | Path | None = None,
         retry_writes: bool = False,
     ) -> Self:
-        """Open a client from a cluster URL.
-
-        Args:
-            url: A URL of the form ``kvbus://host:port,host:port/keyspace``. The port defaults to 7400, and the keyspace
-                defaults to ``default``. A query such as ``?routing=direct&deadline_ms=10000&retry_writes=true``
-                overrides the arguments of the same names.
-            deadline_ms: The timeout in milliseconds for operations that do not set one.
-            routing: ``"topology"`` sends each request to a replica of its key. ``"direct"`` sends all requests to the
-                first reachable address.
-            packing: Whether operations that are issued together are batched into shared requests.
-            expected: The identity of the node that must respond at each address, if known. Nodes at other addresses
-                must belong to the cluster of the first node that the client uses.
-            key: The path or the contents of a secured cluster's credentials file. The default is the environment
-                variable ``KVBUS_KEY``. An empty string means no credentials.
-            retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
-
-        Returns:
-            The new client.
-
-        Raises:
-            ConfigError: The URL is malformed, or the credentials file cannot be used.
-        """
+        """Open a client from a cluster URL. See :meth:`Client.from_url`."""
         location, overrides = split_options(url)
         # A subclass with its own constructor may not know ``retry_writes``, so pass it only if it is set.
         options: dict[str, Any] = {"deadline_ms": deadline_ms, "routing": routing}
@@ -213,218 +177,64 @@ class AsyncClient:
             self._caller.unread.raise_error()
 
     @property
-    def degraded_writes(self) -> int:
-        """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W.
+    def keyspace(self) -> str:
+        """The keyspace of operations that do not name one."""
+        return self._defaults.keyspace
 
-        ``incr`` and ``touch`` have no reply object, so only this number shows that one of them was degraded.
-        """
+    @property
+    def deadline_ms(self) -> int:
+        """The timeout in milliseconds of operations that do not set one."""
+        return self._defaults.deadline_ms
+
+    @property
+    def degraded_writes(self) -> int:
+        """See :attr:`Client.degraded_writes`."""
         return self._machine.degraded_writes
 
     def put(
         self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[PutReply]:
-        """Store ``value`` under ``key``.
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            value: The value. A ``str`` is encoded as UTF-8. A typed keyspace also accepts a ``TypedValue``.
-            ctx: The causal context from an earlier reply. The put replaces only the versions that this context records,
-                and concurrent writes remain as siblings. None replaces all versions. ``b""`` keeps all current values.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
-
-        Returns:
-            A future for the acknowledgement, whose ``ctx`` records this write.
-
-        Raises:
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Store ``value`` under ``key``. See :meth:`Client.put`."""
         return self._start(requests.put(FutureOperation, self._defaults, key, value, ctx, options))
 
     def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
-        """Read the value of ``key``.
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            **options: See :class:`~kvbus.client.api.options.GetOptions`.
-
-        Returns:
-            A future for the key's values and their context. ``values`` is empty if the key does not exist.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Read the value of ``key``. See :meth:`Client.get`."""
         return self._start(requests.get(FutureOperation, self._defaults, key, options))
 
     def delete(self, key: Text, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
-        """Delete ``key``.
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            ctx: The causal context from an earlier reply. Only the versions that this context records are deleted.
-                None deletes all versions.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
-
-        Returns:
-            A future for the acknowledgement, whose ``ctx`` records this deletion.
-
-        Raises:
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Delete ``key``. See :meth:`Client.delete`."""
         return self._start(requests.delete(FutureOperation, self._defaults, key, ctx, options))
 
     def cas(
         self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]
     ) -> ReplyFuture[PutReply]:
-        """Write or delete ``key`` only if it is still at revision ``rev`` (compare-and-swap, CP keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            value: The new value, or None to delete the key.
-            rev: The expected revision, from an earlier reply. 0 requires that the key does not exist.
-            **options: See :class:`~kvbus.client.api.options.CasOptions`.
-
-        Returns:
-            A future for the acknowledgement, whose ``rev`` is the new revision.
-
-        Raises:
-            Conflict: The key is at another revision, which ``details["rev"]`` contains.
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Write or delete ``key`` only if it is still at revision ``rev``. See :meth:`Client.cas`."""
         return self._start(requests.cas(FutureOperation, self._defaults, key, value, rev, options))
 
     def incr(
         self, key: Text, by: int = 1, *, id: Text | None = None, **options: Unpack[IncrementOptions]
     ) -> ReplyFuture[int]:
-        """Atomically add ``by`` to the number stored under ``key`` (CP keyspaces and typed keyspaces).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A missing key counts as 0.
-            by: The amount to add.
-            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` within an hour, the
-                increment is applied only once. Only CP keyspaces support it.
-            **options: See :class:`~kvbus.client.api.options.IncrementOptions`.
-
-        Returns:
-            A future for the new number. In an AP keyspace, it may lack concurrent increments.
-
-        Raises:
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Atomically add ``by`` to the number stored under ``key``. See :meth:`Client.incr`."""
         return self._start(requests.incr(FutureOperation, self._defaults, key, by, id, options))
 
     def add(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
-        """Add members to the set under ``key`` (typed keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A missing key counts as an empty set.
-            *members: The members to add. In an AP keyspace, an add wins over a concurrent removal.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
-
-        Returns:
-            A future for the acknowledgement, whose ``added`` counts the new members.
-
-        Raises:
-            WrongType: The key holds another type.
-            TooLarge: The key would grow beyond its size limit. Nothing was changed.
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Add members to the set under ``key`` (typed keyspaces only). See :meth:`Client.add`."""
         return self._start(requests.edit_members(FutureOperation, self._defaults, "add", key, members, options))
 
     def remove(self, key: Text, *members: Text, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
-        """Remove members from the set under ``key`` (typed keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. It is deleted when its last member is removed.
-            *members: The members to remove.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
-
-        Returns:
-            A future for the acknowledgement, whose ``removed`` counts the members that existed.
-
-        Raises:
-            WrongType: The key holds another type.
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Remove members from the set under ``key`` (typed keyspaces only). See :meth:`Client.remove`."""
         return self._start(requests.edit_members(FutureOperation, self._defaults, "remove", key, members, options))
 
     def members(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[set[bytes]]:
-        """Read the set under ``key`` (typed keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
-                revision, use ``get`` with ``any_type=True``.
-
-        Returns:
-            A future for the members. The set is empty if the key does not exist.
-
-        Raises:
-            WrongType: The key holds another type.
-            ClientError: The operation failed for another reason.
-        """
+        """Read the set under ``key`` (typed keyspaces only). See :meth:`Client.members`."""
         return self._start(requests.read_part(FutureOperation, self._defaults, "members", key, options))
 
     def set_fields(self, key: Text, fields: FieldChanges, **options: Unpack[WriteOptions]) -> ReplyFuture[UpdateReply]:
-        """Set or remove fields of the map under ``key`` (typed keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. It is deleted when its last field is removed.
-            fields: The new value of each field, or None to remove it. Other fields keep their values. In an AP
-                keyspace, the last of several concurrent writes to a field wins.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the key keeps its TTL.
-
-        Returns:
-            A future for the acknowledgement, which counts the fields that were added and removed.
-
-        Raises:
-            WrongType: The key holds another type.
-            TooLarge: The key would grow beyond its size limit. Nothing was changed.
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Set or remove fields of the map under ``key`` (typed keyspaces only). See :meth:`Client.set_fields`."""
         return self._start(requests.set_fields(FutureOperation, self._defaults, key, fields, options))
 
     def fields(self, key: Text, **options: Unpack[ReadOptions]) -> ReplyFuture[dict[bytes, bytes]]:
-        """Read the map under ``key`` (typed keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            **options: See :class:`~kvbus.client.api.options.ReadOptions`. For ``receipt``, ``explain``, the TTL or the
-                revision, use ``get`` with ``any_type=True``.
-
-        Returns:
-            A future for the fields. The dict is empty if the key does not exist.
-
-        Raises:
-            WrongType: The key holds another type.
-            ClientError: The operation failed for another reason.
-        """
+        """Read the map under ``key`` (typed keyspaces only). See :meth:`Client.fields`."""
         return self._start(requests.read_part(FutureOperation, self._defaults, "fields", key, options))
 
     def txn(
@@ -437,27 +247,7 @@ class AsyncClient:
         id: Text | None = None,
         **options: Unpack[TxnOptions],
     ) -> ReplyFuture[TxnReply]:
-        """Atomically check, read and write several keys that share a hash tag (CP keyspaces only).
-
-        The request starts immediately. Errors from the cluster are raised when you await the future.
-
-        Args:
-            expect: The revision that each key must have. 0 requires that the key does not exist.
-            put: The value to write to each key, or a tuple of the value and its TTL in milliseconds.
-            delete: The keys to delete.
-            get: The keys to read. The values are those from before the writes.
-            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
-                hour, the writes are applied only once.
-            **options: See :class:`~kvbus.client.api.options.TxnOptions`.
-
-        Returns:
-            A future for the revision of the writes and the values of the keys in ``get``.
-
-        Raises:
-            TxnConflict: A key is not at the expected revision. Nothing was written.
-            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
-            ClientError: The operation failed for another reason.
-        """
+        """Atomically check. See :meth:`Client.txn`."""
         return self._start(requests.txn(FutureOperation, self._defaults, expect, put, delete, get, id, options))
 
     # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
@@ -472,35 +262,30 @@ class AsyncClient:
         self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: Text, **options: Unpack[TransactOptions]
     ) -> T | None: ...
 
+    @overload
+    async def transact(
+        self,
+        fn: Callable[[AsyncTransaction], Awaitable[T] | T],
+        *,
+        id: Text,
+        result_type: object,
+        **options: Unpack[TransactOptions],
+    ) -> T: ...
+
     async def transact(
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T] | T],
         *,
         id: Text | None = None,
+        result_type: object = None,
         **options: Unpack[TransactOptions],
     ) -> T | None:
-        """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
+        """Run ``fn`` as a transaction. See :meth:`Client.transact`.
 
-        The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
-        again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
-
-        Args:
-            fn: A function that receives an :class:`~kvbus.client.api.transactions.AsyncTransaction`. It must be an
-                async function if it reads. It first runs when you await the call.
-            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
-                hour, the writes are applied only once.
-            **options: See :class:`~kvbus.client.api.options.TransactOptions`.
-
-        Returns:
-            The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
-
-        Raises:
-            TypeError: ``fn`` is a generator. Nothing was written.
-            TxnConflict: Competing writes used up the deadline. Nothing was written.
-            RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
-            ClientError: The operation failed for another reason.
+        ``fn`` receives an :class:`AsyncTransaction`, and must be an async function if it reads. It first runs when you
+        await the call.
         """
-        loop = TransactLoop(self._caller, id, options)
+        loop = TransactLoop(self._caller, id, result_type, options)
         while True:
             result, error = None, None
             try:
@@ -509,8 +294,8 @@ class AsyncClient:
             except Exception as raised:
                 error = raised
             reject_lazy_result(result)
-            if await self._perform(loop.finish(error)):
-                return None if loop.is_replayed else result
+            if await self._perform(loop.finish(result, error)):
+                return cast("T | None", loop.result)
 
     @overload
     def get_many(
@@ -531,21 +316,7 @@ class AsyncClient:
     async def get_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[GetOptions]
     ) -> list[Any]:
-        """Read several keys in a batch. Each key succeeds or fails independently.
-
-        Args:
-            keys: The keys to read.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
-            **options: See :class:`~kvbus.client.api.options.GetOptions`.
-
-        Returns:
-            A reply or an error for each key, in the order of ``keys``.
-
-        Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
-        """
+        """Read several keys in a batch. Each key succeeds or fails independently. See :meth:`Client.get_many`."""
         return await self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
     @overload
@@ -567,21 +338,7 @@ class AsyncClient:
     async def put_many(
         self, items: Items, *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[Any]:
-        """Write several keys in a batch. Each key succeeds or fails independently.
-
-        Args:
-            items: A mapping from keys to values, or an iterable of ``(key, value)`` or ``(key, value, ctx)`` tuples.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`.
-
-        Returns:
-            A reply or an error for each item, in the order of ``items``.
-
-        Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
-        """
+        """Write several keys in a batch. Each key succeeds or fails independently. See :meth:`Client.put_many`."""
         return await self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
     @overload
@@ -603,103 +360,63 @@ class AsyncClient:
     async def delete_many(
         self, keys: Iterable[Text], *, raise_on_error: bool | None = None, **options: Unpack[WriteOptions]
     ) -> list[Any]:
-        """Delete several keys in a batch. Each key succeeds or fails independently.
-
-        Args:
-            keys: The keys to delete.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
-
-        Returns:
-            A reply or an error for each key, in the order of ``keys``.
-
-        Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
-        """
+        """Delete several keys in a batch. Each key succeeds or fails independently. See :meth:`Client.delete_many`."""
         return await self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
 
     @starts_at_once(_can_use)
     async def exists(self, key: Text, **options: Unpack[ReadOptions]) -> bool:
-        """Return whether ``key`` has a value, a set or a map. The call costs as much as :meth:`get`.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Return whether ``key`` has a value. See :meth:`Client.exists`."""
         return await self._perform(procedures.exists(self._caller, key, options))
 
     @starts_at_once(_can_use)
     async def delete_prefix(self, prefix: Text, **options: Unpack[WriteOptions]) -> DeletedCount:
-        """Delete the keys that start with ``prefix``, one page of a scan at a time.
-
-        The call is not atomic. Readers can see a part of the keys, and a key that is written meanwhile may remain.
-
-        Args:
-            prefix: The key prefix, which must not be empty.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted. The deadline
-                applies to each request.
-
-        Returns:
-            The number of deleted keys, as an ``int`` with the attribute ``degraded``.
-
-        Raises:
-            ValueError: The prefix is empty.
-            ClientError: A request failed. Some keys may have been deleted, and you can repeat the call.
-        """
+        """Delete the keys that start with ``prefix``. See :meth:`Client.delete_prefix`."""
         return await self._perform(procedures.delete_prefix(self._caller, prefix, options))
 
     @starts_at_once(_can_use)
     async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
-        """Read ``key``, call ``merge`` on its values and write the result with the context of the read.
-
-        In an AP keyspace, a concurrent write remains as a sibling, which the next call merges. In a CP keyspace, the
-        client repeats the read and calls ``merge`` again until no other write intervenes.
-
-        Calls on the same key through the same client run one at a time, in the order in which they were made. The wait
-        for earlier calls counts towards the deadline.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            merge: A function that receives the list of current values and returns the new value. The list is empty if
-                the key does not exist.
-            **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the value keeps its
-                remaining TTL.
-
-        Returns:
-            The acknowledgement of the write.
-
-        Raises:
-            Conflict: Competing writes or earlier calls on the key used up the deadline. Nothing was written.
-            RequestTimeout: The outcome is unknown. The write may still be applied.
-            ClientError: The operation failed for another reason.
-        """
+        """Read ``key``. See :meth:`Client.modify`."""
         return await self._perform(procedures.modify(self._caller, key, merge, options))
 
     @starts_at_once(_can_use)
     async def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
-        """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
-
-        If the nodes do not support ``touch``, the call writes the value again, which creates a new version.
-
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-            ttl_ms: The new TTL in milliseconds, counted from now.
-            **options: See :class:`~kvbus.client.api.options.TouchOptions`.
-
-        Returns:
-            True if the TTL was set, or False if the key has no value or is not at the revision ``rev``.
-
-        Raises:
-            Siblings: The key has several values, and their TTLs are unchanged.
-            Unsupported: ``rev`` was given, but the keyspace or a member of the cluster does not support it.
-            ClientError: The operation failed, as in :meth:`put`.
-        """
+        """Set the TTL of the value stored under ``key``. See :meth:`Client.touch`."""
         return await self._perform(procedures.touch(self._caller, key, ttl_ms, options))
+
+    @overload
+    def collection(
+        self,
+        prefix: str,
+        value_type: type[T],
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[T]], T] | None = None,
+    ) -> AsyncCollection[T]: ...
+
+    @overload
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+    ) -> AsyncCollection[Any]: ...
+
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+    ) -> AsyncCollection[Any]:
+        """Return a typed view of the keys under ``prefix``. See :meth:`Client.collection`."""
+        view = View(prefix, value_type, keyspace or self.keyspace, hash_tag, merge)
+        return AsyncCollection(self, view)
 
     def scan(
         self,
@@ -711,38 +428,11 @@ class AsyncClient:
         limit: int | None = None,
         with_values: bool = False,
         with_ttl: bool = False,
+        with_rev: bool = False,
         page_keys: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> AsyncEntries:
-        """Iterate over the keys that start with ``prefix``, one partition after another.
-
-        The keys are sorted only if they are all in one partition. This is always true in a keyspace with the placement
-        ``one``. With the placement ``tags``, it is true if the prefix contains a complete ``{tag}``. Only a sorted scan
-        accepts ``start``, ``end`` and ``reverse``.
-
-        Args:
-            prefix: The key prefix. The default matches all keys.
-            start: The lowest key to return, including its prefix.
-            end: The exclusive upper bound of the keys, including its prefix.
-            reverse: Whether to return the keys in descending order. ``start`` remains the lower bound.
-            limit: The maximum number of keys to return.
-            with_values: Whether to return the values as well as the keys.
-            with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
-            page_keys: The number of keys to fetch per request, at most 1000.
-            **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each page.
-
-        Returns:
-            An asynchronous iterator over the entries. If its ``degraded`` is true after the last entry, keys may be
-                missing.
-
-        Raises:
-            ClientError: A page could not be fetched. The iterator raises this error.
-
-        Example::
-
-            async for key, values, degraded in client.scan(b"user:", with_values=True):
-                ...
-        """
+        """Iterate over the keys that start with ``prefix``, with ``async for``. See :meth:`Client.scan`."""
         scan = Scan(
             self._defaults,
             prefix,
@@ -754,6 +444,7 @@ class AsyncClient:
             end=end,
             reverse=reverse,
             limit=limit,
+            with_rev=with_rev,
         )
         return AsyncEntries(scan, self._pages(scan))
 
@@ -767,147 +458,65 @@ class AsyncClient:
         reverse: bool = False,
         with_values: bool = False,
         with_ttl: bool = False,
+        with_rev: bool = False,
         page_keys: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> ScanPage:
-        """Fetch one page of a :meth:`scan`. Any client can continue the scan with the page's cursor.
-
-        Args:
-            prefix: The key prefix. The default matches all keys.
-            cursor: The cursor of the previous page, or None for the first page. Repeat the other arguments.
-            start: The lowest key to return, including its prefix.
-            end: The exclusive upper bound of the keys, including its prefix.
-            reverse: Whether to return the keys in descending order.
-            with_values: Whether to return the values as well as the keys.
-            with_ttl: Whether to return the remaining TTLs. Use it with ``with_values``.
-            page_keys: The maximum number of keys in the page, at most 1000.
-            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
-
-        Returns:
-            The entries of the page and the cursor of the next page.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Fetch one page of a :meth:`scan`. See :meth:`Client.scan_page`."""
         scan = Scan(
-            self._defaults, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
+            self._defaults,
+            prefix,
+            with_values,
+            page_keys,
+            options,
+            with_ttl,
+            start=start,
+            end=end,
+            reverse=reverse,
+            with_rev=with_rev,
         )
         scan.cursor = cursor
-        entries = scan.on_page(await self._start(scan.next_page(FutureOperation)))
+        entries = await self._next_page(scan)
         return ScanPage(entries, scan.cursor, scan.degraded)
 
     @starts_at_once(_can_use)
     async def ping(self, **options: Unpack[NodeOptions]) -> None:
-        """Check that a node responds. The client chooses the node.
-
-        Args:
-            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Check that a node responds. The client chooses the node. See :meth:`Client.ping`."""
         await self._perform(procedures.ping(self._caller, options))
 
     @starts_at_once(_can_use)
     async def hello(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Describe one node of the cluster.
-
-        Args:
-            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
-
-        Returns:
-            The node's name, cluster, version, keyspaces and limits.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Describe one node of the cluster. See :meth:`Client.hello`."""
         return await self._perform(procedures.hello(self._caller, CLIENT_NAME, options))
 
     @starts_at_once(_can_use)
     async def topology(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Fetch one node's view of the topology.
-
-        Args:
-            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
-
-        Returns:
-            The nodes of the cluster and the owners of each partition.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Fetch one node's view of the topology. See :meth:`Client.topology`."""
         return await self._perform(procedures.topology(self._caller, options))
 
     @starts_at_once(_can_use)
     async def stats(self, **options: Unpack[NodeOptions]) -> Fields:
-        """Fetch one node's statistics.
-
-        Args:
-            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
-
-        Returns:
-            The node's counters and gauges by name.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Fetch one node's statistics. See :meth:`Client.stats`."""
         return await self._perform(procedures.stats(self._caller, options))
 
     @starts_at_once(_can_use)
     async def admin(self, operation: str, fields: Fields | None = None, **options: Unpack[NodeOptions]) -> Fields:
-        """Send the administrative request ``admin.OPERATION`` to one node.
-
-        The request affects the node that receives it. To choose the node, open the client with only that address and
-        ``routing="direct"``.
-
-        Source: ADMIN_PROTOCOL.md, "Fault injection".
-
-        Args:
-            operation: The name of the operation, without the ``admin.`` prefix.
-            fields: The fields of the request.
-            **options: See :class:`~kvbus.client.api.options.NodeOptions`.
-
-        Returns:
-            The fields of the node's reply.
-
-        Raises:
-            ClientError: The operation failed.
-        """
+        """Send the administrative request ``admin.OPERATION`` to one node. See :meth:`Client.admin`."""
         return await self._perform(procedures.admin(self._caller, operation, fields, options))
 
     def watch(
-        self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0, keyspace: str | None = None
+        self,
+        prefix: Text = b"",
+        *,
+        initial: bool = True,
+        beat_s: float = 10.0,
+        keyspace: str | None = None,
     ) -> AsyncChanges:
-        """Watch the keys that start with ``prefix``: yield their current values and then their changes.
+        """Watch the keys that start with ``prefix``, with ``async for``. See :meth:`Client.watch`.
 
-        The watch delivers the latest state of every key and never delivers an older state after a newer one. It may
-        skip intermediate states. It uses this client's connections, and it runs until it or the client is closed.
-
-        A :class:`~kvbus.client.api.watch.Change` whose ``key`` is None means that the watch has caught up. This marker
-        follows the initial values and is repeated as a heartbeat while nothing changes. If no heartbeat arrives, nodes
-        are unreachable. The watch then logs a warning and keeps trying.
-
-        The watch starts immediately. With ``initial=False``, this client's later operations wait up to one second for
-        it to start, so that the watch reports them. ``async with client.watch(...)`` waits until it has started.
-
-        Args:
-            prefix: The key prefix. The default matches all keys.
-            initial: Whether to yield the current values first.
-            beat_s: The heartbeat interval in seconds.
-            keyspace: The keyspace to use instead of the client's default.
-
-        Returns:
-            An asynchronous iterator over the changes. Any task may call its ``aclose`` method.
-
-        Raises:
-            ClientError: No node is reachable, the keyspace cannot be watched, or this client is not allowed to watch
-                it. The iterator raises this error.
-
-        Example::
-
-            async for change in client.watch("cart/"):
-                if change.key is not None:
-                    print(change.key, change.values)
+        The call returns at once, and the iterator raises the errors. ``async with client.watch(...)`` waits until the
+        watch has started. With ``initial=False``, this client's later operations also wait up to one second for that,
+        so that the watch reports them. Any task may call the iterator's ``aclose`` method.
         """
         watch = Watch(self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s)
         changes = AsyncChanges(watch, self._start_watch)
@@ -919,18 +528,7 @@ class AsyncClient:
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
     ) -> AsyncLock:
-        """Create a distributed lock that renews itself (CP keyspaces only). ``async with`` acquires and releases it.
-
-        Args:
-            name: The lock's key. A ``str`` is encoded as UTF-8.
-            ttl_ms: The time in milliseconds after which the lock expires if its holder stops renewing it.
-            timeout_ms: The longest wait for the lock in milliseconds. None waits indefinitely, and 0 tries once.
-            value: A value that others can read with :func:`kvbus.lock_value`, such as the address of a leader.
-            keyspace: The keyspace to use instead of the client's default.
-
-        Returns:
-            The lock, which is not acquired yet.
-        """
+        """Create a distributed lock for ``async with``. See :meth:`Client.lock`."""
         return AsyncLock(
             self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform
         )
@@ -953,9 +551,15 @@ class AsyncClient:
         self._machine.watches.add(watch, holds_operations=not watch.is_initial)
         self._schedule_flush(loop)
 
+    async def _next_page(self, scan: Scan) -> list[ScanEntry]:
+        entries = scan.on_page(await self._start(scan.next_page(FutureOperation)))
+        if scan.reread_options is None:
+            return entries
+        return await self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
+
     async def _pages(self, scan: Scan) -> AsyncGenerator[ScanEntry, None]:
         while not scan.finished:
-            for entry in scan.on_page(await self._start(scan.next_page(FutureOperation))):
+            for entry in await self._next_page(scan):
                 yield entry
 
     async def _perform(self, procedure: Procedure[T], result: object = None, *, has_turn: bool = False) -> T:

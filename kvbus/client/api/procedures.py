@@ -34,7 +34,7 @@ from kvbus.client.api.options import (
 from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, OperationFactory, Text
 from kvbus.client.api.scan import Scan
 from kvbus.client.failures import Siblings
-from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply
+from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, ScanEntry, revised_entry
 from kvbus.errors import ClientError, UnknownOp, Unsupported, WrongType
 
 T = TypeVar("T")
@@ -121,6 +121,21 @@ def delete_prefix(caller: Caller, prefix: Text, options: CallerOptions) -> Proce
     deleted = DeletedCount(count)
     deleted.degraded = is_degraded or scan.degraded
     return deleted
+
+
+def with_revisions(caller: Caller, entries: list[ScanEntry], options: CallerOptions) -> Procedure[list[ScanEntry]]:
+    """Read the keys of a scan's page again, because the page has no revisions. Keys that are gone are omitted."""
+    replies: dict[bytes, Any] = dict.fromkeys(entry.key for entry in entries)
+    for any_type in (False, True):
+        if keys := [key for key, reply in replies.items() if reply is None or isinstance(reply, WrongType)]:
+            read = {**options, "any_type": any_type}
+            replies.update(zip(keys, (yield requests.gets(caller.factory, caller.defaults, keys, read)), strict=True))
+    for reply in replies.values():
+        if isinstance(reply, ClientError):
+            raise reply
+        if reply.rev is None:
+            raise Unsupported("only CP keyspaces have revisions; omit with_rev")
+    return [revised_entry(key, reply) for key, reply in replies.items() if reply.rev]
 
 
 def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:

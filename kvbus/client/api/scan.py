@@ -38,6 +38,7 @@ class Scan:
         finished: Whether the last page has been fetched.
         degraded: Whether any page may be incomplete because too few replicas responded.
         receipt: The receipt of the most recent page.
+        reread_options: The options with which the keys of each page must be read again to get their revisions.
     """
 
     def __init__(
@@ -53,12 +54,14 @@ class Scan:
         end: object = None,
         reverse: bool = False,
         limit: int | None = None,
+        with_rev: bool = False,
     ) -> None:
         self._params = resolve_params(defaults, options, READ_OPTIONS, "scan") if options else defaults
         fields: dict[str, object] = {"prefix": to_bytes(prefix, "prefix")}
-        if with_values:
+        self.reread_options = {**options, "with_ttl": with_ttl} if with_rev else None
+        if with_values and not with_rev:
             fields["with_values"] = True
-        if with_ttl:
+        if with_ttl and not with_rev:
             fields["with_ttl"] = True
         for name, bound in (("start", start), ("end", end)):
             if bound is not None:

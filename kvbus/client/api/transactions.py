@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from inspect import isasyncgen, iscoroutine, isgenerator
-from typing import cast
+from typing import Any, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
-from kvbus.client.api.requests import CallerOptions, Text
+from kvbus.client.api.requests import CallerOptions, Text, TxnValue
+from kvbus.client.failures import InvalidValue
+from kvbus.client.json_codec import JsonCodec
 from kvbus.client.replies import GetReply, TxnConflict, TxnReply
+from kvbus.core.placement.tags import tag_of
 from kvbus.errors import ClientError, Unsupported
 
 _FIRST_PAUSE = 4
@@ -24,6 +28,9 @@ _LAST_ATTEMPT = 3
 A commit that timed out would have an unknown outcome, so it is better to fail before it is sent.
 """
 _LONGEST_ATTEMPT_SECONDS = 0.25
+_RESULT_TTL_MS = 3 * 3_600_000
+"""A stored result outlives its transaction's id, which the cluster remembers for one to two hours."""
+_codec_of = lru_cache(maxsize=64)(JsonCodec[Any])
 
 
 class Attempt:
@@ -35,6 +42,8 @@ class Attempt:
         self.started_at = caller.clock()
         self.reads: dict[bytes, GetReply] = {}
         self.writes: dict[bytes, tuple[bytes, int | None] | None] = {}
+        # The written keys that keep their expiry time.
+        self.kept: dict[bytes, None] = {}
         self.has_ended = False
 
     def key(self, key: Text) -> bytes:
@@ -53,26 +62,55 @@ class Attempt:
             write = self.writes[key]
             return None if write is None else write[0]
         if key not in self.reads:
-            reply = yield from reply_to(self._caller.factory("get", self.params, key, None, None))
-            if reply.rev is None:
-                raise Unsupported(f"transact needs a keyspace of mode cp, which {self.params.keyspace} is not")
-            self.reads.setdefault(key, reply)
+            yield from self._get(key, self.params)
         return self.reads[key].value
+
+    def read_ttl(self, key: bytes) -> Procedure[int | None]:
+        """Return the TTL that the function sees for ``key``."""
+        if key in self.writes and key not in self.kept:
+            write = self.writes[key]
+            return None if write is None else write[1]
+        return (yield from self._get(key, self.params.with_fields((("with_ttl", True),)))).ttl_ms
+
+    def write(self, key: bytes, value: bytes | None, ttl_ms: int | None, keep_ttl: bool) -> None:
+        """Buffer a put, or a delete if ``value`` is None."""
+        if not keep_ttl:
+            self.kept.pop(key, None)
+        elif key not in self.writes:
+            self.kept[key] = None
+        elif (earlier := self.writes[key]) is not None:
+            ttl_ms = earlier[1]
+        self.writes[key] = None if value is None else (value, ttl_ms)
+
+    def _get(self, key: bytes, params: RequestParams) -> Procedure[GetReply]:
+        reply: GetReply = yield from reply_to(self._caller.factory("get", params, key, None, None))
+        if reply.rev is None:
+            raise Unsupported(f"transact needs a keyspace of mode cp, which {self.params.keyspace} is not")
+        self.reads.setdefault(key, reply)
+        return reply
 
 
 class _Writer:
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
 
-    def put(self, key: Text, value: Text, *, ttl_ms: int | None = None) -> None:
+    @property
+    def keyspace(self) -> str:
+        """The keyspace of the transaction."""
+        return self._attempt.params.keyspace
+
+    def put(self, key: Text, value: Text, *, ttl_ms: int | None = None, keep_ttl: bool = False) -> None:
         """Write a value when the transaction commits.
 
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
             value: The value. A ``str`` is encoded as UTF-8.
             ttl_ms: The TTL in milliseconds, counted from the commit. Without it, the value never expires.
+            keep_ttl: Whether the key keeps its expiry time instead. A new key then never expires.
         """
-        self._attempt.writes[self._attempt.key(key)] = to_bytes(value, "value"), ttl_ms
+        if keep_ttl and ttl_ms is not None:
+            raise TypeError("put() takes either ttl_ms or keep_ttl; pass keep_ttl only for a key that exists")
+        self._attempt.write(self._attempt.key(key), to_bytes(value, "value"), ttl_ms, keep_ttl)
 
     def delete(self, key: Text) -> None:
         """Delete a key when the transaction commits.
@@ -80,13 +118,13 @@ class _Writer:
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
         """
-        self._attempt.writes[self._attempt.key(key)] = None
+        self._attempt.write(self._attempt.key(key), None, None, keep_ttl=False)
 
 
 class Transaction(_Writer):
     """The object that :meth:`Client.transact` passes to its function."""
 
-    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[bytes | None]], bytes | None]) -> None:
+    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[Any]], Any]) -> None:
         super().__init__(attempt)
         self._perform = perform
 
@@ -102,29 +140,31 @@ class Transaction(_Writer):
         Raises:
             ClientError: The read failed.
         """
-        return self._perform(self._attempt.read(self._attempt.key(key)))
+        return cast("bytes | None", self._perform(self._attempt.read(self._attempt.key(key))))
+
+    def ttl_ms(self, key: Text) -> int | None:
+        """Return a key's remaining TTL in milliseconds, or None if it has none. The key counts as read.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+        """
+        return cast("int | None", self._perform(self._attempt.read_ttl(self._attempt.key(key))))
 
 
 class AsyncTransaction(_Writer):
-    """The object that :meth:`AsyncClient.transact` passes to its function. Only ``get`` must be awaited."""
+    """The object that :meth:`AsyncClient.transact` passes to its function. Only its reads must be awaited."""
 
-    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[bytes | None]], Awaitable[bytes | None]]) -> None:
+    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[Any]], Awaitable[Any]]) -> None:
         super().__init__(attempt)
         self._perform = perform
 
     async def get(self, key: Text) -> bytes | None:
-        """Read a key. The transaction commits only if the key has not changed since.
+        """See :meth:`Transaction.get`."""
+        return cast("bytes | None", await self._perform(self._attempt.read(self._attempt.key(key))))
 
-        Args:
-            key: The key. A ``str`` is encoded as UTF-8.
-
-        Returns:
-            The value, or None if the key does not exist. The result reflects this transaction's earlier writes.
-
-        Raises:
-            ClientError: The read failed.
-        """
-        return await self._perform(self._attempt.read(self._attempt.key(key)))
+    async def ttl_ms(self, key: Text) -> int | None:
+        """See :meth:`Transaction.ttl_ms`."""
+        return cast("int | None", await self._perform(self._attempt.read_ttl(self._attempt.key(key))))
 
 
 def reject_lazy_result(result: object) -> None:
@@ -143,39 +183,48 @@ class TransactLoop:
     """The state of one ``transact`` call. The client runs the function on ``attempt`` until ``finish`` returns True.
 
     Attributes:
-        is_replayed: Whether an earlier call with the same id had already committed.
+        result: The result of the call, once it has finished.
     """
 
-    def __init__(self, caller: Caller, idempotency_key: Text | None, options: CallerOptions) -> None:
+    def __init__(
+        self, caller: Caller, idempotency_key: Text | None, result_type: object, options: CallerOptions
+    ) -> None:
+        if result_type is not None and idempotency_key is None:
+            raise TypeError("result_type stores the result for a repeated call, so it needs id")
         self._caller = caller
+        self._codec = None if result_type is None else _codec_of(result_type)
         self._idempotency_key = None if idempotency_key is None else to_bytes(idempotency_key, "id")
         params = resolve_params(caller.defaults, options, TRANSACT_OPTIONS, "transact")
         self.attempt = Attempt(caller, params)
         self._deadline = self.attempt.started_at + params.deadline_ms / 1000
         self._attempts = 0
-        self.is_replayed = False
+        self.result: Any = None
 
-    def finish(self, error: Exception | None) -> Procedure[bool]:
+    def finish(self, result: object, error: Exception | None) -> Procedure[bool]:
         """Commit the attempt and return True, or prepare the next attempt and return False.
 
-        ``error`` is the exception that the caller's function raised, or None. After an exception, the writes are always
-        discarded. The function may have failed only because it read keys at different moments and saw an inconsistent
-        state. The exception is therefore raised only if the keys that were read have not changed. If they have changed,
-        the function runs again.
+        The caller's function has either returned ``result`` or raised ``error``. After an exception, the writes are
+        always discarded. The function may have failed only because it read keys at different moments and saw an
+        inconsistent state. The exception is therefore raised only if the keys that were read have not changed. If they
+        have changed, the function runs again.
         """
         attempt = self.attempt
         attempt.has_ended = True
         expect = {key: cast("int", reply.rev) for key, reply in attempt.reads.items()}
         writes = attempt.writes if error is None else {}
-        put = {key: write for key, write in writes.items() if write is not None}
+        put: dict[bytes, TxnValue] = {
+            key: write[0] if key in attempt.kept else write for key, write in writes.items() if write
+        }
         delete = [key for key, write in writes.items() if write is None]
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
         needs_request = writes or len(expect) > 1 or (expect and self._idempotency_key is not None)
         if needs_request and not isinstance(error, ClientError):
-            factory = self._caller.factory
-            (outcome,) = yield [
-                requests.txn(factory, attempt.params, expect, put, delete, (), self._idempotency_key, {})
-            ]
+            get = [self._result_key([*expect, *writes][0])] if self._codec is not None else []
+            if self._codec is not None and writes:
+                put[get[0]] = self._codec.encode(get[0], result), _RESULT_TTL_MS
+            options = {"keep_ttl": True} if writes and attempt.kept else {}
+            factory, key = self._caller.factory, self._idempotency_key
+            (outcome,) = yield [requests.txn(factory, attempt.params, expect, put, delete, get, key, options)]
             if isinstance(outcome, TxnConflict):
                 yield Pause(self._backoff(outcome))
                 left_ms = max(1, int((self._deadline - self._caller.clock()) * 1000))
@@ -183,10 +232,22 @@ class TransactLoop:
                 return False
             if isinstance(outcome, ClientError):
                 raise outcome from error
-            self.is_replayed = cast("TxnReply", outcome).replayed
-        if error is not None and not self.is_replayed:
+            if cast("TxnReply", outcome).replayed:
+                if self._codec is not None:
+                    if (stored := outcome.reads[0].value) is None:
+                        raise InvalidValue(
+                            get[0], "an earlier call with this id has committed, but without result_type"
+                        )
+                    self.result = self._codec.decode(get[0], stored)
+                return True
+        if error is not None:
             raise error
+        self.result = result
         return True
+
+    def _result_key(self, key: bytes) -> bytes:
+        """Return the key for the function's result. It has the same hash tag as ``key``."""
+        return b"\0kvbus-result/{%b}/%b" % (tag_of("tags", key), self._idempotency_key or b"")
 
     def _backoff(self, conflict: TxnConflict) -> float:
         """Return the seconds to wait before the next attempt, or raise the conflict if too little time remains."""

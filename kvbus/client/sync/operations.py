@@ -28,9 +28,11 @@ from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
+from kvbus.client.collection.view import View
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
+from kvbus.client.sync.collection import Collection
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -58,6 +60,16 @@ class BlockingOperations(ABC):
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modify_locks = {os.getpid(): ModifyLocks()}
+
+    @property
+    def keyspace(self) -> str:
+        """The keyspace of operations that do not name one."""
+        return self._defaults.keyspace
+
+    @property
+    def deadline_ms(self) -> int:
+        """The timeout in milliseconds of operations that do not set one."""
+        return self._defaults.deadline_ms
 
     @abstractmethod
     def close(self) -> None:
@@ -303,8 +315,18 @@ class BlockingOperations(ABC):
     @overload
     def transact(self, fn: Callable[[Transaction], T], *, id: Text, **options: Unpack[TransactOptions]) -> T | None: ...
 
+    @overload
     def transact(
-        self, fn: Callable[[Transaction], T], *, id: Text | None = None, **options: Unpack[TransactOptions]
+        self, fn: Callable[[Transaction], T], *, id: Text, result_type: object, **options: Unpack[TransactOptions]
+    ) -> T: ...
+
+    def transact(
+        self,
+        fn: Callable[[Transaction], T],
+        *,
+        id: Text | None = None,
+        result_type: object = None,
+        **options: Unpack[TransactOptions],
     ) -> T | None:
         """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
 
@@ -315,10 +337,12 @@ class BlockingOperations(ABC):
             fn: A function that receives a :class:`~kvbus.client.api.transactions.Transaction`.
             id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
                 hour, the writes are applied only once.
+            result_type: The type of the result of ``fn``, as in :meth:`collection`. The result is then stored with the
+                writes, and a repeated call returns it too. This needs ``id``, and the placement ``tags`` or ``one``.
             **options: See :class:`~kvbus.client.api.options.TransactOptions`.
 
         Returns:
-            The result of ``fn``, or None if an earlier call with the same ``id`` had already committed.
+            The result of ``fn``. Without ``result_type``, it is None if the ``id`` had already committed.
 
         Raises:
             TypeError: ``fn`` is a generator or an async function. Nothing was written.
@@ -326,7 +350,7 @@ class BlockingOperations(ABC):
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
         """
-        loop = TransactLoop(self._caller, id, options)
+        loop = TransactLoop(self._caller, id, result_type, options)
         while True:
             result, error = None, None
             try:
@@ -334,8 +358,8 @@ class BlockingOperations(ABC):
             except Exception as raised:
                 error = raised
             reject_lazy_result(result)
-            if self._perform(loop.finish(error)):
-                return None if loop.is_replayed else result
+            if self._perform(loop.finish(result, error)):
+                return cast("T | None", loop.result)
 
     @overload
     def get_many(
@@ -526,6 +550,53 @@ class BlockingOperations(ABC):
         """
         return self._perform(procedures.touch(self._caller, key, ttl_ms, options))
 
+    @overload
+    def collection(
+        self,
+        prefix: str,
+        value_type: type[T],
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[T]], T] | None = None,
+    ) -> Collection[T]: ...
+
+    @overload
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+    ) -> Collection[Any]: ...
+
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+    ) -> Collection[Any]:
+        """Return a typed view of the keys under ``prefix``, whose values are stored as JSON.
+
+        Args:
+            prefix: The prefix of all keys, such as ``"device/"``. It must not begin with another collection's prefix.
+            value_type: A pydantic model, a dataclass, or a type such as ``list[str]``. The default accepts any JSON.
+            keyspace: The keyspace to use instead of the client's default.
+            hash_tag: Whether the first part of a key is its hash tag. With the placement ``tags``, the keys with the
+                same first part are then sorted, and one transaction can use them.
+            merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``.
+
+        Raises:
+            ConfigError: The type needs pydantic, which is not installed.
+        """
+        view = View(prefix, value_type, keyspace or self.keyspace, hash_tag, merge)
+        return Collection(cast("Any", self), view)
+
     def scan(
         self,
         prefix: Text = b"",
@@ -536,6 +607,7 @@ class BlockingOperations(ABC):
         limit: int | None = None,
         with_values: bool = False,
         with_ttl: bool = False,
+        with_rev: bool = False,
         page_keys: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> Entries:
@@ -553,6 +625,8 @@ class BlockingOperations(ABC):
             limit: The maximum number of keys to return.
             with_values: Whether to return the values as well as the keys.
             with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
+            with_rev: Whether to return each key's value and ``rev`` (CP keyspaces only). The keys of each page are then
+                read with a second request, so they may come from different points in time.
             page_keys: The number of keys to fetch per request, at most 1000.
             **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each page.
 
@@ -578,6 +652,7 @@ class BlockingOperations(ABC):
             end=end,
             reverse=reverse,
             limit=limit,
+            with_rev=with_rev,
         )
         return Entries(scan, self._pages(scan))
 
@@ -591,6 +666,7 @@ class BlockingOperations(ABC):
         reverse: bool = False,
         with_values: bool = False,
         with_ttl: bool = False,
+        with_rev: bool = False,
         page_keys: int | None = None,
         **options: Unpack[ReadOptions],
     ) -> ScanPage:
@@ -604,6 +680,8 @@ class BlockingOperations(ABC):
             reverse: Whether to return the keys in descending order.
             with_values: Whether to return the values as well as the keys.
             with_ttl: Whether to return the remaining TTLs. Use it with ``with_values``.
+            with_rev: Whether to return each key's value and ``rev`` (CP keyspaces only). The keys of each page are then
+                read with a second request, so they may come from different points in time.
             page_keys: The maximum number of keys in the page, at most 1000.
             **options: See :class:`~kvbus.client.api.options.ReadOptions`.
 
@@ -614,10 +692,19 @@ class BlockingOperations(ABC):
             ClientError: The operation failed.
         """
         scan = Scan(
-            self._defaults, prefix, with_values, page_keys, options, with_ttl, start=start, end=end, reverse=reverse
+            self._defaults,
+            prefix,
+            with_values,
+            page_keys,
+            options,
+            with_ttl,
+            start=start,
+            end=end,
+            reverse=reverse,
+            with_rev=with_rev,
         )
         scan.cursor = cursor
-        entries = scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
+        entries = self._next_page(scan)
         return ScanPage(entries, scan.cursor, scan.degraded)
 
     def pipeline(self, *, raise_on_error: bool | None = None) -> Pipeline:
@@ -714,9 +801,15 @@ class BlockingOperations(ABC):
         """
         return self._perform(procedures.admin(self._caller, operation, fields, options))
 
+    def _next_page(self, scan: Scan) -> list[ScanEntry]:
+        entries = scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
+        if scan.reread_options is None:
+            return entries
+        return self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
+
     def _pages(self, scan: Scan) -> Generator[ScanEntry]:
         while not scan.finished:
-            yield from scan.on_page(cast("Fields", self._one(scan.next_page(Operation))))
+            yield from self._next_page(scan)
 
     def _perform(self, procedure: Procedure[T], result: object = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""

@@ -47,7 +47,7 @@ def examples(page: str, addresses: list[str]) -> list[str]:
 
 def endless_recipes(addresses: list[str]) -> list[str]:
     """Return the recipes that run until they are stopped. Each of them has its own test."""
-    return [block for block in examples(RECIPES, addresses) if "client.watch(" in block or "while True" in block]
+    return [block for block in examples(RECIPES, addresses) if ".watch(" in block or "while True" in block]
 
 
 def recipe_command(addresses: list[str], text: str) -> list[str]:
@@ -92,10 +92,10 @@ def test_first_put_and_get_of_the_protocol_print_the_documented_replies(addresse
 def test_configuration_recipe_follows_puts_and_deletes(addresses: list[str]) -> None:
     with Client(addresses, keyspace="bank") as client:
         client.put("config/rate", "10")
-        with recipe(addresses, 'watch("config/")') as output:
-            assert output.readline() == "the settings are now {b'config/rate': b'10'}\n"
+        with recipe(addresses, 'collection("config/")') as output:
+            assert output.readline() == "the settings are now {'rate': 10}\n"
             client.delete("config/rate")
-            assert output.readline() == "the settings are now {}\n"
+            assert output.readline() == "the settings are now {'rate': None}\n"
 
 
 def test_election_recipe_leads_again_after_losing_the_lock(addresses: list[str]) -> None:

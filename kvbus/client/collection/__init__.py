@@ -1,0 +1,1 @@
+"""The keys, values and pages of collections, which both clients share."""

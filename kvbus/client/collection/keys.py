@@ -1,0 +1,86 @@
+"""The encoding of a collection's keys. Source: docs/reference/client-behaviour.md, "Collections".
+
+The encoded keys sort like the keys themselves. Each escape character therefore lies in the range of the characters that
+it replaces, and the terminator of a part sorts before every other character.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import cast
+from uuid import UUID
+
+from kvbus.client.failures import InvalidValue
+
+Part = str | int | UUID
+Key = str | tuple[Part, ...]
+
+_TERMINATOR = "#"
+_EMPTY, _NEGATIVE, _INTEGER, _UUID = "%", "%D", "%d", "%u"
+_DIGITS = 20
+_LIMIT: int = 10**_DIGITS
+_ESCAPES = {code: f"%{code:02X}" for code in range(ord("%") + 1)} | {code: f"|{code:02X}" for code in b"{|}"}
+_ESCAPED = re.compile("[%|]([0-9A-F]{2})")
+
+
+class KeyFormat:
+    """Converts between keys and their stored form. With ``hash_tag``, the first part is put in braces."""
+
+    def __init__(self, prefix: str, *, hash_tag: bool) -> None:
+        if type(prefix) is not str:
+            raise TypeError(f"a collection's prefix must be a str, not {type(prefix).__name__}")
+        if hash_tag and "{" in prefix:
+            raise ValueError("a brace in the prefix would start the hash tag; remove it, or omit hash_tag")
+        self._prefix, self._hash_tag = prefix, hash_tag
+
+    def encode(self, key: object) -> bytes:
+        """Return the stored form of a key."""
+        if isinstance(key, str):
+            return self.prefix_of((key,)).removesuffix(_TERMINATOR.encode())
+        if not isinstance(key, tuple) or not key:
+            raise TypeError(f"a key must be a str, or a tuple of strings, integers and UUIDs, not {key!r}")
+        return self.prefix_of(cast("tuple[object, ...]", key))
+
+    def prefix_of(self, parts: tuple[object, ...]) -> bytes:
+        """Return the prefix of exactly those keys that begin with ``parts``."""
+        if not isinstance(cast("object", parts), tuple):
+            raise TypeError(f"the first parts of the keys must be a tuple, such as ({parts!r},)")
+        texts = [*map(_encode_part, parts)]
+        if self._hash_tag and texts:
+            texts[0] = f"{{{texts[0]}}}"
+        return (self._prefix + "".join(text + _TERMINATOR for text in texts)).encode()
+
+    def decode(self, stored: bytes) -> Key:
+        """Return the key that has this stored form.
+
+        Raises:
+            InvalidValue: No key has that form, so another program has written it.
+        """
+        try:
+            *texts, rest = stored.decode().removeprefix(self._prefix).replace("{", "").replace("}", "").split("#")
+            key = tuple(map(_decode_part, texts)) or str(_decode_part(rest))
+            if self.encode(key) == stored:
+                return key
+        except ValueError:
+            pass
+        raise InvalidValue(stored, "no collection writes such a key; delete it, or give the collection its own prefix")
+
+
+def _encode_part(part: object) -> str:
+    if isinstance(part, str):
+        return part.translate(_ESCAPES) or _EMPTY
+    if isinstance(part, UUID):
+        return f"{_UUID}{part}"
+    if not isinstance(part, int) or isinstance(part, bool):
+        raise TypeError(f"a part of a key must be a str, an int or a UUID, not {type(part).__name__}")
+    if abs(part) >= _LIMIT:
+        raise ValueError(f"an integer in a key may have at most {_DIGITS} digits; pass it as a str")
+    return f"{_NEGATIVE if part < 0 else _INTEGER}{part % _LIMIT:0{_DIGITS}}"
+
+
+def _decode_part(text: str) -> Part:
+    if text.startswith((_NEGATIVE, _INTEGER)):
+        return int(text[2:]) - (_LIMIT if text.startswith(_NEGATIVE) else 0)
+    if text.startswith(_UUID):
+        return UUID(text[2:])
+    return "" if text == _EMPTY else _ESCAPED.sub(lambda match: chr(int(match[1], 16)), text)

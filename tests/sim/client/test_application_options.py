@@ -1,0 +1,91 @@
+"""The warning for a missing key, TTLs and stored results in ``transact``, revisions in scans, and patient watches."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from kvbus import InvalidValue, Unsupported
+
+KEYSPACES = {"shop": {"mode": "cp", "placement": "tags", "typed": True}, "one": {"mode": "cp", "placement": "one"}}
+pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
+
+
+@dataclass
+class Order:
+    number: int
+
+
+@pytest.fixture
+def client(kvbus_cluster):
+    return kvbus_cluster.client(keyspace="shop")
+
+
+@pytest.mark.parametrize("keyspace", ["default", "shop"])
+def test_only_the_reply_for_a_missing_key_warns_as_a_condition(client, keyspace):
+    client.put("empty", "", keyspace=keyspace)
+    client.add("set", "member")
+    assert client.get("empty", keyspace=keyspace)
+    assert client.get("set", any_type=True)
+    with pytest.warns(UserWarning, match="key does not exist") as warnings:
+        assert client.get("missing", keyspace=keyspace)
+    assert warnings[0].filename == __file__
+
+
+def test_a_transaction_reads_and_keeps_ttls(client):
+    keys = ["{a}kept", "{a}removed", "{a}set", "{a}deleted", "{a}new"]
+    client.put_many(dict.fromkeys(keys[:-1], "old"), ttl_ms=60_000, raise_on_error=True)
+
+    def rewrite(t):
+        t.put("{a}set", "first", ttl_ms=5000)
+        t.delete("{a}deleted")
+        for key in keys:
+            t.put(key, "new", keep_ttl=True)
+        t.put("{a}removed", "new")
+        return [t.ttl_ms(key) for key in keys]
+
+    expected = [pytest.approx(60_000, abs=500), None, pytest.approx(5000, abs=500), None, None]
+    assert client.transact(rewrite) == expected
+    assert [client.get(key, with_ttl=True).ttl_ms for key in keys] == expected
+    with pytest.raises(TypeError, match="either ttl_ms or keep_ttl"):
+        client.transact(lambda t: t.put("a", "b", ttl_ms=1, keep_ttl=True))
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+@pytest.mark.parametrize("key", ["{a}orders", "orders"])
+def test_a_replayed_transaction_returns_its_stored_result(client, keyspace, key):
+    def order(t):
+        if (number := int(t.get(key) or 0) + 1) > 2:
+            raise ValueError("sold out")
+        t.put(key, str(number))
+        return Order(number)
+
+    results = [client.transact(order, id=name, result_type=Order, keyspace=keyspace) for name in "aabab"]
+    assert [result.number for result in results] == [1, 1, 2, 1, 2]
+    assert client.transact(order, id="a", keyspace=keyspace) is None
+
+
+def test_a_result_that_cannot_be_returned_raises(client):
+    with pytest.raises(TypeError, match="needs id"):
+        client.transact(print, result_type=int)
+    with pytest.raises(InvalidValue, match="not a valid int"):
+        client.transact(lambda t: t.put("key", "value"), id="a", result_type=int)
+    assert not client.exists("key")
+    client.transact(lambda t: t.put("key", "value"), id="a")
+    with pytest.raises(InvalidValue, match="without result_type"):
+        client.transact(lambda t: t.put("key", "value"), id="a", result_type=object)
+
+
+@pytest.mark.asyncio
+async def test_a_scan_returns_revisions(kvbus_cluster, client):
+    revs = [client.put("{a}1", "value", ttl_ms=60_000).rev, client.add("{a}2", "member").rev]
+    plain, members = client.scan("{a}", with_rev=True, with_ttl=True)
+    assert [plain.rev, members.rev] == revs
+    assert (plain.value, plain.ttl_ms > 0, members.typed_value.members) == (b"value", True, {b"member"})
+    assert next(client.scan("{a}")).rev is None
+    async with kvbus_cluster.async_client(keyspace="shop") as other:
+        assert [entry.rev for entry in (await other.scan_page("{a}", with_rev=True)).entries] == revs
+    client.put("key", "value", keyspace="default")
+    with pytest.raises(Unsupported, match="omit with_rev"):
+        list(client.scan(with_rev=True, keyspace="default"))

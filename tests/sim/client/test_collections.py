@@ -1,0 +1,245 @@
+"""Collections store typed values as JSON, in both clients."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from itertools import count
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from pydantic import BaseModel, Field
+
+from kvbus import BadRequest, ConfigError, InvalidValue, Siblings
+from kvbus.client.json_codec import JsonCodec
+from tests.programs import output_of
+from tests.sim.worlds import settled_world
+
+KEYSPACES = {
+    f"{mode}-{placement}": {"mode": mode, "placement": placement}
+    for mode in ("ap", "cp")
+    for placement in ("keys", "tags", "one")
+}
+pytestmark = pytest.mark.kvbus(mode="sim", keyspaces={"shop": KEYSPACES["cp-tags"]})
+_numbers = count()
+
+
+class Device(BaseModel):
+    name: str
+    seen_at: datetime | None = Field(default=None, alias="seenAt")
+
+
+@dataclass
+class Sensor:
+    unit: str
+    readings: list[float] = field(default_factory=list)
+
+
+@dataclass
+class Station:
+    sensors: dict[str, Sensor]
+    height: int | None = None
+
+
+@dataclass
+class Visit:
+    at: datetime
+
+
+@pytest.fixture(scope="module")
+def world():
+    world = settled_world(4)
+    for name, keyspace in KEYSPACES.items():
+        world.change_members("admin.keyspace", {"name": name, **keyspace})
+    world.timeline.run(4)
+    return world
+
+
+@pytest.fixture(scope="module")
+def client(world):
+    return world.client(keyspace="cp-tags")
+
+
+@pytest.fixture
+def prefix():
+    return f"{next(_numbers)}/"
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "stored"),
+    [
+        (
+            Device,
+            Device(name="é", seenAt=datetime(2030, 1, 1, tzinfo=UTC)),
+            {"name": "é", "seen_at": "2030-01-01T00:00:00Z"},
+        ),
+        (
+            Station,
+            Station({"a": Sensor("K", [1, 2.5])}),
+            {"sensors": {"a": {"unit": "K", "readings": [1, 2.5]}}, "height": None},
+        ),
+        (Visit, Visit(datetime(2030, 1, 1, tzinfo=UTC)), {"at": "2030-01-01T00:00:00Z"}),
+        (set[int], {1}, [1]),
+        (object, {"a": [None]}, {"a": [None]}),
+        (int, 0, 0),
+    ],
+)
+def test_values_are_stored_as_json(client, prefix, kind, value, stored):
+    values = client.collection(prefix, kind)
+    values.put("a", value, ttl_ms=60_000)
+    assert json.loads(client.get(f"{prefix}a").value) == stored
+    assert (values.get("a"), values.get_many(["b", "a"]), list(values)) == (value, [None, value], [("a", value)])
+    values.delete("a")
+    assert values.get("a") is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Device, Device.model_construct(name=7)),
+        (Device, Sensor("K")),
+        (Station, Station({"a": Sensor(7)})),
+        (Sensor, Sensor("K", [float("nan")])),
+        (int, True),
+        (object, b"bytes"),
+        (object, None),
+    ],
+)
+def test_a_value_that_does_not_fit_is_not_stored(client, prefix, kind, value):
+    with pytest.raises(InvalidValue, match=r"\('acme', 7\)"):
+        client.collection(prefix, kind).put(("acme", 7), value)
+    assert list(client.scan(prefix)) == []
+
+
+@pytest.mark.parametrize("kind", [Device, Sensor])
+@pytest.mark.parametrize("stored", [b"{}", b"[]", b"\xff", b""])
+def test_a_stored_value_that_does_not_fit_names_its_key(client, prefix, kind, stored):
+    values = client.collection(prefix, kind)
+    client.put(f"{prefix}a", stored)
+    for read in (lambda: values.get("a"), values.page, lambda: list(values), lambda: values.modify("a", print)):
+        with pytest.raises(InvalidValue, match="key 'a'"):
+            read()
+
+
+def test_pydantic_is_imported_only_when_a_type_needs_it(monkeypatch):
+    program = """
+import sys, kvbus
+kvbus.Client("inproc://unused").collection("pump/", dict)
+print("pydantic" in sys.modules)
+"""
+    assert output_of(sys.executable, "-c", program).strip() == "False"
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(ConfigError, match="Visit needs pydantic"):
+        JsonCodec(Visit)
+
+
+def test_siblings_raise_unless_the_collection_merges_them(client, prefix):
+    for value in ("[1]", "[2]"):
+        client.put(f"{prefix}a", value, ctx=b"", keyspace="ap-keys")
+    plain = client.collection(prefix, list[int], keyspace="ap-keys")
+    for read in (lambda: plain.get("a"), plain.page, lambda: plain.modify("a", list)):
+        with pytest.raises(Siblings, match="The key is 'a'"):
+            read()
+    merging = client.collection(
+        prefix, list[int], keyspace="ap-keys", merge=lambda all_: sorted(each[0] for each in all_)
+    )
+    assert merging.page().items == [("a", [1, 2])]
+    assert merging.modify("a", lambda value: [*value, 3]) == plain.get("a") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(
+    keys=st.sets(st.tuples(st.sampled_from(["a", "ab", "a#", ""]), st.integers(-20, 20)), max_size=24),
+    deleted=st.integers(0, 6),
+    limit=st.integers(1, 7),
+    hash_tag=st.booleans(),
+)
+def test_paging_returns_every_key_once(client, keyspace, keys, deleted, limit, hash_tag):
+    numbers, keys = client.collection(f"{next(_numbers)}/", int, keyspace=keyspace, hash_tag=hash_tag), sorted(keys)
+    for key in keys:
+        numbers.put(key, key[1])
+    for key in keys[:deleted]:
+        numbers.delete(key)
+    for parts in ((), ("a",)):
+        pages = [numbers.page(parts, limit=limit)]
+        while cursor := pages[-1].cursor:
+            assert re.fullmatch(r"[\w-]+", cursor)
+            pages.append(numbers.page(parts, cursor=cursor, limit=limit))
+        found = [item for page in pages for item in page.items]
+        assert sorted(found) == [(key, key[1]) for key in keys[deleted:] if key[: len(parts)] == parts]
+        assert [len(page.items) for page in pages] == [
+            min(limit, left) for left in range(len(found), 0, -limit)
+        ] or not found
+        if parts and (keyspace.endswith("one") or (keyspace.endswith("tags") and hash_tag)):
+            assert found == sorted(found)
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_no_cursor_leads_to_the_keys_of_another_tenant(client, prefix, keyspace):
+    numbers = client.collection(prefix, int, keyspace=keyspace, hash_tag=True)
+    for key in [(tenant, number) for tenant in "abc" for number in range(4)]:
+        numbers.put(key, 1)
+    own = urlsafe_b64decode(numbers.page(("b",), limit=1).cursor + "==")
+    others = [numbers.page((tenant,), limit=1).cursor for tenant in "ac"]
+    for cursor in (*others, urlsafe_b64encode(own[:2]).decode(), "AAA", "A", "é", "a b"):
+        try:
+            assert {key[0] for key, _ in numbers.page(("b",), cursor=cursor).items} <= {"b"}
+        except BadRequest:
+            assert cursor != "AAA" or not keyspace.endswith("keys")
+
+
+def test_mistakes_are_refused_with_the_remedy(client, prefix):
+    numbers = client.collection(prefix, int, keyspace="cp-one")
+    for error, remedy, call in [
+        (TypeError, r"such as \('acme',\)", lambda: numbers.page("acme")),
+        (TypeError, "use get", lambda: numbers.get_many(("acme", 7))),
+        (TypeError, "to collection", lambda: numbers.get("a", keyspace="other")),
+        (ValueError, "above 0", lambda: numbers.page(limit=0)),
+        (ValueError, "omit hash_tag", lambda: client.collection("{a}/", hash_tag=True)),
+        (BadRequest, "pass keyspace='cp-one'", lambda: client.transact(numbers.within)),
+    ]:
+        with pytest.raises(error, match=remedy):
+            call()
+
+
+def test_collections_take_part_in_a_transaction(client, prefix):
+    devices = client.collection(f"{prefix}device/", Device, hash_tag=True)
+    counts = client.collection(f"{prefix}count/", int, hash_tag=True)
+
+    def add(t):
+        number = (counts.within(t).get("acme") or 0) + 1
+        counts.within(t).put("acme", number)
+        devices.within(t).put(("acme", number), Device(name="pump"))
+        devices.within(t).delete(("acme", number - 1))
+
+    client.transact(add)
+    client.transact(add)
+    assert (list(devices), counts.get("acme")) == ([(("acme", 2), Device(name="pump"))], 2)
+
+
+@pytest.mark.asyncio
+async def test_the_asyncio_collection_has_the_same_methods(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        numbers = client.collection("n/", int, hash_tag=True)
+
+        async def double(t):
+            numbers.within(t).put(("a", 2), 2 * await numbers.within(t).get(("a", 1)))
+
+        async with numbers.watch(("a",)) as changes:
+            assert await anext(changes) == (None, None)
+            await numbers.put(("ab", 1), 9)
+            assert await numbers.modify(("a", 1), lambda value: (value or 0) + 3) == 3
+            assert await anext(changes) == (("a", 1), 3)
+            await numbers.delete(("a", 1))
+            assert await anext(changes) == (("a", 1), None)
+        await numbers.put(("a", 1), 4)
+        await client.transact(double)
+        assert (await numbers.get(("a", 2)), await numbers.get_many([("a", 1), "x"])) == (8, [4, None])
+        assert (await numbers.page(("a",))).items == [(("a", 1), 4), (("a", 2), 8)]
+        assert len([item async for item in numbers]) == 3

@@ -1,0 +1,69 @@
+"""The keys of a collection round-trip, keep their order, and never fall under another tuple's prefix."""
+
+from uuid import UUID
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvbus import InvalidValue
+from kvbus.client.collection.keys import KeyFormat
+from kvbus.core.placement.tags import prefix_tag, tag_of
+
+TEXTS = st.text("\0 !#$%&/07BDadu{|}~é\U0001f600", max_size=4) | st.text(max_size=4)
+INTEGERS = st.integers(-12, 12) | st.integers(1 - 10**20, 10**20 - 1)
+KINDS = (TEXTS, INTEGERS, st.uuids())
+TUPLES = st.lists(st.one_of(KINDS), min_size=1, max_size=3).map(tuple)
+FORMATS = st.builds(KeyFormat, st.sampled_from(["", "device/", "a#%"]), hash_tag=st.booleans())
+PLAIN, TAGGED = KeyFormat("device/", hash_tag=False), KeyFormat("device/", hash_tag=True)
+
+
+@given(FORMATS, TUPLES | TEXTS)
+def test_keys_round_trip(keys, key):
+    assert keys.decode(keys.encode(key)) == key
+
+
+@given(st.data(), st.lists(st.sampled_from(KINDS), min_size=1, max_size=3))
+def test_keys_keep_their_order(data, kinds):
+    shortened = st.builds(lambda key, length: key[:length], st.tuples(*kinds), st.integers(1, 3))
+    tuples, texts = data.draw(st.lists(shortened, max_size=12)), data.draw(st.lists(TEXTS, max_size=12))
+    assert sorted(tuples, key=PLAIN.encode) == sorted(tuples)
+    assert sorted(texts, key=PLAIN.encode) == sorted(texts)
+    assert sorted(tuples, key=lambda key: TAGGED.encode(("tenant", *key))) == sorted(tuples)
+
+
+@given(FORMATS, TUPLES, TUPLES | TEXTS)
+def test_a_key_is_only_under_the_prefixes_of_its_own_parts(keys, parts, key):
+    inner = keys.prefix_of(parts).decode().removeprefix(keys.prefix_of(()).decode())
+    for each in (key, inner, (inner,), (*parts, *key), (*parts[:-1], f"{parts[-1]}#", *key)):
+        is_under = isinstance(each, tuple) and each[: len(parts)] == parts
+        assert keys.encode(each).startswith(keys.prefix_of(parts)) == is_under
+
+
+@given(TUPLES, TUPLES)
+def test_only_the_first_part_decides_the_hash_tag(one, other):
+    tags = [tag_of("tags", TAGGED.encode(key)) for key in (one, other)]
+    assert (tags[0] == tags[1]) == (one[0] == other[0])
+    assert prefix_tag("tags", TAGGED.prefix_of(one[:1])) == tags[0]
+    assert prefix_tag("tags", PLAIN.encode(one)) is None
+
+
+def test_the_stored_form_stays_the_same():
+    assert PLAIN.encode("pump-1") == b"device/pump-1"
+    assert TAGGED.encode(("acme", 7)) == b"device/{acme}#%d00000000000000000007#"
+    assert PLAIN.encode(("a b{", "", -1, UUID(int=1))) == (
+        b"device/a%20b|7B#%#%D99999999999999999999#%u00000000-0000-0000-0000-000000000001#"
+    )
+
+
+@pytest.mark.parametrize("key", [7, b"a", (), ["a"], (True,), (1.0,), (None,), (10**20,)])
+def test_other_keys_are_refused(key):
+    with pytest.raises((TypeError, ValueError), match="key"):
+        PLAIN.encode(key)
+
+
+@pytest.mark.parametrize("stored", [b"a b", b"a#b", b"%d7#", b"%ux#", b"\xff", b"{a}#", b""])
+def test_a_key_of_another_program_is_named(stored):
+    with pytest.raises(InvalidValue) as error:
+        PLAIN.decode(b"device/" + stored)
+    assert error.value.key == b"device/" + stored
