@@ -9,7 +9,7 @@ which is sorted by the run time. One transaction changes both keys. A paused job
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from os import urandom
@@ -19,15 +19,15 @@ from apscheduler.job import Job  # type: ignore[import-untyped]
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError  # type: ignore[import-untyped]
 
 from kvbus.client import Transaction
+from kvbus.client.api.failover import ID_BYTES
 from kvbus.contrib.expiring_values import connect
-from kvbus.contrib.outages import logger, through_failover
+from kvbus.contrib.outages import OUTAGES, Result, logger, through_failover
 from kvbus.errors import BadRequest, ConfigError, Unsupported
 
 _EARLIEST, _MICROSECOND = datetime.min.replace(tzinfo=UTC), timedelta(microseconds=1)
 _TIME_BYTES = 18
 _PAUSED = b"9" * _TIME_BYTES
 """The time of a paused job, which is later than every date."""
-_ID_BYTES = 16
 
 
 class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
@@ -74,7 +74,7 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
         Args:
             job_id: The job's id.
         """
-        stored = through_failover(lambda: self._client.get(self._jobs + job_id.encode())).value
+        stored = self._read(lambda: self._client.get(self._jobs + job_id.encode())).value
         return None if stored is None else self._restore(stored)
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
@@ -84,20 +84,26 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
             now: The current time.
         """
         keys = [self._jobs + entry[_TIME_BYTES + 1 :] for entry in self._due_entries(now)]
-        replies = through_failover(lambda: self._client.get_many(dict.fromkeys(keys), raise_on_error=True))
+        replies = self._read(lambda: self._client.get_many(dict.fromkeys(keys), raise_on_error=True))
         # Another process may have removed or postponed a job since the index was read.
         found = zip(dict.fromkeys(keys), (reply.value for reply in replies), strict=True)
         return self._restore_all((key, value) for key, value in found if value and value[:_TIME_BYTES] <= _time(now))
 
     def get_next_run_time(self) -> datetime | None:
-        """Return the earliest run time, or None if all jobs are paused."""
-        for entry in through_failover(lambda: list(self._client.scan(self._index, limit=1))):
+        """Return the earliest run time, or None if all jobs are paused. During an outage, return the current time."""
+        try:
+            entries = self._read(lambda: list(self._client.scan(self._index, limit=1)))
+        except OUTAGES as error:
+            # An error would end the scheduler. It handles the failure of ``get_due_jobs``, which it now calls next.
+            logger.warning("the next run time cannot be read: %s", error)
+            return datetime.now(UTC)
+        for entry in entries:
             return _EARLIEST + int(entry.key.removeprefix(self._index)[:_TIME_BYTES]) * _MICROSECOND
         return None
 
     def get_all_jobs(self) -> list[Any]:
         """Return all jobs in the order of their run times. Paused jobs come last."""
-        entries = through_failover(lambda: list(self._client.scan(self._jobs, with_values=True)))
+        entries = self._read(lambda: list(self._client.scan(self._jobs, with_values=True)))
         return self._restore_all((entry.key, entry.values[0]) for entry in entries)
 
     def add_job(self, job: Any) -> None:
@@ -129,9 +135,13 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
         for entry in through_failover(lambda: list(self._client.scan(self._jobs))):
             self._discard(entry.key)
 
+    def _read(self, call: Callable[[], Result]) -> Result:
+        """Wait for only one deadline, because a scheduler may call the store on the application's event loop."""
+        return through_failover(call, self._client.deadline_ms / 1000)
+
     def _due_entries(self, now: datetime) -> list[bytes]:
         end = self._index + _time(now + _MICROSECOND)
-        entries = through_failover(lambda: list(self._client.scan(self._index, end=end)))
+        entries = self._read(lambda: list(self._client.scan(self._index, end=end)))
         return [entry.key.removeprefix(self._index) for entry in entries]
 
     def _write(self, job_id: str, stored: bytes | None, *, is_new: bool = False) -> None:
@@ -150,7 +160,7 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
             return transaction.put(self._jobs + name, stored)
 
         # With an idempotency key, a retry does not take its own earlier attempt for a conflict.
-        write_id = urandom(_ID_BYTES)
+        write_id = urandom(ID_BYTES)
         through_failover(lambda: self._client.transact(change, id=write_id))
 
     def _discard(self, key: bytes) -> None:

@@ -1,33 +1,54 @@
 """A result backend for Celery. Celery has no type annotations, so this adapter is kept separate."""
 
 # pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false, reportIncompatibleMethodOverride=false
+# pyright: reportUnknownVariableType=false
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from operator import call
 from os import urandom
 from typing import Any
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
-from kombu.exceptions import EncodeError
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult, allow_join_result, result_from_tuple
 
 from kvbus.client import Client
+from kvbus.client.api.failover import ID_BYTES
+from kvbus.client.api.options import to_bytes
 from kvbus.client.url import parse_url
+from kvbus.contrib.chords import Chord
 from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
-from kvbus.contrib.outages import through_failover
-from kvbus.errors import ConfigError, TooLarge
+from kvbus.contrib.outages import FAILOVER_SECONDS, logger, through_failover
+from kvbus.contrib.split_values import SplitValues
+from kvbus.errors import ConfigError
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
-_ID_BYTES = 16
+_read_seconds = ContextVar("kvbus_read_seconds", default=0.0)
+
+
+@contextmanager
+def _patient_reads(seconds: float | None = None) -> Generator[None]:
+    """Let reads wait for a failover, or for ``seconds``, because they are part of a write or of a longer wait."""
+    token = _read_seconds.set(FAILOVER_SECONDS if seconds is None else min(seconds, FAILOVER_SECONDS))
+    try:
+        yield
+    finally:
+        _read_seconds.reset(token)
 
 
 class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """A Celery result backend that stores results, groups and chord counters in a CP keyspace.
+    """A Celery result backend that stores results, groups and chords in a CP keyspace.
 
     Celery selects it for a ``result_backend`` such as ``kvbus://db1:7400,db2:7400/jobs``. The entries ``key`` and
-    ``deadline_ms`` of ``result_backend_transport_options`` are passed to :class:`kvbus.Client`. A task whose result
-    exceeds the keyspace's value limit fails with ``EncodeError``.
+    ``deadline_ms`` of ``result_backend_transport_options`` are passed to :class:`kvbus.Client`. A result that exceeds
+    the keyspace's value limit is stored in parts.
     """
 
     implements_incr = supports_autoexpire = supports_native_join = supports_result_compression = True
@@ -40,6 +61,11 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _client(self) -> Client:
         options = self.app.conf.result_backend_transport_options
         return shared_client(self.url, **{name: options[name] for name in _CLIENT_OPTIONS if name in options})
+
+    @property
+    def _values(self) -> SplitValues:
+        client = self._client
+        return SplitValues(client, lambda: max(client.deadline_ms / 1000, _read_seconds.get()))
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         backend: Any = super()
@@ -76,10 +102,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Raises:
             ConfigError: The keyspace is not a CP keyspace.
         """
-        replies = through_failover(lambda: self._client.get_many(keys, raise_on_error=True))
-        if any(reply.rev is None for reply in replies):
-            raise ConfigError("Celery's results need a CP keyspace; create one with: kvbus keyspace add NAME --mode cp")
-        return [reply.value for reply in replies]
+        return self._values.get_many(keys)
 
     def set(self, key: bytes, value: str | bytes) -> None:
         """Store a value until ``result_expires``.
@@ -87,16 +110,8 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Args:
             key: The key.
             value: The value.
-
-        Raises:
-            EncodeError: The value is too large. For a task's result, Celery then records a failure.
         """
-        # With an idempotency key, an attempt that has timed out cannot overwrite a later state of the task.
-        write_id, ttl_ms = urandom(_ID_BYTES), _ttl_ms(self.expires)
-        try:
-            through_failover(lambda: self._client.txn(put={key: value}, id=write_id, ttl_ms=ttl_ms))
-        except TooLarge as error:
-            raise EncodeError(f"kvbus cannot store the result: {error}") from error
+        self._values.set(key, to_bytes(value, "value"), _ttl_ms(self.expires))
 
     def delete(self, key: bytes) -> None:
         """Delete a value.
@@ -104,15 +119,15 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Args:
             key: The key.
         """
-        through_failover(lambda: self._client.delete(key))
+        self._values.delete(key)
 
     def incr(self, key: bytes) -> int:
-        """Count a finished task of a chord exactly once, and return the count.
+        """Count a finished task of a chord that version 0.6.0 has started, and return the count.
 
         Args:
             key: The key of the chord's counter.
         """
-        write_id, ttl_ms = urandom(_ID_BYTES), _ttl_ms(self.expires)
+        write_id, ttl_ms = urandom(ID_BYTES), _ttl_ms(self.expires)
         return through_failover(lambda: self._client.incr(key, id=write_id, ttl_ms=ttl_ms))
 
     def expire(self, key: bytes, value: float | None) -> None:
@@ -123,17 +138,115 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
             value: The TTL in seconds. None and 0 leave it unchanged.
         """
         if ttl_ms := _ttl_ms(value):
-            through_failover(lambda: self._client.touch(key, ttl_ms))
+            self._values.touch(key, ttl_ms)
 
-    def _store_result(self, task_id: str, result: Any, state: str, traceback: Any = None, *args: Any, **kw: Any) -> Any:
-        """Store a task's state. A failure that is too large loses its details, or the task would stay pending."""
+    def wait_for(self, task_id: str, timeout: float | None = None, *args: Any, **kwargs: Any) -> Any:
+        """Wait for a task's result. An outage ends the wait only if it lasts for ``timeout`` or for a minute."""
         backend: Any = super()
+        with _patient_reads(timeout):
+            return backend.wait_for(task_id, timeout, *args, **kwargs)
+
+    def get_many(self, task_ids: Any, timeout: float | None = None, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        """Yield the results of tasks as they arrive. An outage is handled as in :meth:`wait_for`."""
+        backend: Any = super()
+        results = backend.get_many(task_ids, timeout, *args, **kwargs)
+        yield from iter(partial(_patient_reads(timeout)(next), results, None), None)
+
+    @_patient_reads()
+    def mark_as_failure(self, *args: Any, **kwargs: Any) -> Any:
+        """Record the failure of a task and of the tasks that follow it."""
+        backend: Any = super()
+        return backend.mark_as_failure(*args, **kwargs)
+
+    @_patient_reads()
+    def _store_result(self, *args: Any, **kwargs: Any) -> Any:
+        backend: Any = super()
+        return backend._store_result(*args, **kwargs)
+
+    @_patient_reads()
+    def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
+        backend: Any = super()
+        group_id, results = header_result_args
+        # Looking at a header that is a generator would consume it before its first task is sent.
+        if type(results) not in (list, tuple):
+            return self._chord(group_id).begin(None)
+        is_nested = any(isinstance(each, GroupResult) for each in results)
+        header = self.app.GroupResult(group_id, results)
+        self._chord(group_id).begin(self._to_bytes(header.as_tuple()) if is_nested else None)
+        # Workers of version 0.6.0 need the saved group.
+        backend._apply_chord_incr(header_result_args, body, **kwargs)
+        return None
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Record the number of tasks that a chord waits for."""
+        self._chord(group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        """Make a running chord wait for one more task."""
+        self._chord(chord_id).add_task()
+
+    @_patient_reads()
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> Any:
+        """Record the result of a header's task, and start the chord's body after the last one."""
+        backend: Any = super()
+        if not (request.group and request.id):
+            return None
+        chord = self._chord(request.group)
+        if not chord.is_known():
+            return backend.on_chord_part_return(request, state, result, **kwargs)
+        encoded = self._to_bytes([request.id, state, backend.encode_result(result, state)])
+        if (size := chord.add_result(request.group_index, request.id, encoded)) is None:
+            return None
+        parts, header = chord.results(size), None
+        if parts is None:
+            # Either a task was delivered twice, or a worker of version 0.6.0 has stored only the task's own result.
+            header = backend.restore_group(request.group, cache=False)
+            if header is None or len(header) != size or not header.ready():
+                return None
+        elif (nested := chord.nested_header()) is not None:
+            header = result_from_tuple(backend.decode(nested), self.app)
+        if not chord.claim():
+            return None
         try:
-            return backend._store_result(task_id, result, state, traceback, *args, **kw)
-        except EncodeError as error:
-            if state not in states.EXCEPTION_STATES:
-                raise
-            return backend._store_result(task_id, backend.prepare_exception(error), state)
+            return self._start_body(maybe_signature(request.chord, app=self.app), parts or [], header)
+        finally:
+            chord.finish()
+
+    def _start_body(self, body: Any, parts: list[bytes], header: Any) -> Any:
+        backend: Any = self
+        try:
+            if header is not None:
+                with allow_join_result():
+                    results = header.join_native(timeout=self.app.conf.result_chord_join_timeout)
+            else:
+                results = [self._unpack(part) for part in parts]
+            # Celery 5.7 can repeat a publication that the broker has failed.
+            getattr(self.app.amqp, "_retry_publish", call)(body.delay, results)
+        except Exception as error:
+            logger.exception("the body %s of a chord cannot be started", body.id)
+            return backend.chord_error_from_stack(
+                body, error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
+            )
+        return None
+
+    def _to_bytes(self, value: object) -> bytes:
+        backend: Any = self
+        return to_bytes(backend.encode(value), "value")
+
+    def _unpack(self, part: bytes) -> Any:
+        backend: Any = self
+        task_id, state, result = backend.decode(part)
+        if state in states.EXCEPTION_STATES:
+            result = backend.exception_to_python(result)
+        if state in states.PROPAGATE_STATES:
+            raise ChordError(f"Dependency {task_id} raised {result!r}") from result
+        return result
+
+    def _chord(self, group_id: str) -> Chord:
+        backend: Any = self
+        counter, prefix = backend.get_key_for_chord(group_id), backend.get_key_for_chord(f"{{{group_id}}}/")
+        # Celery 5.7 has a separate setting for the TTL of chords.
+        return Chord(self._client, self._values, counter, prefix, _ttl_ms(getattr(self, "chord_expires", self.expires)))
 
 
 def _ttl_ms(seconds: float | None) -> int | None:

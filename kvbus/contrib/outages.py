@@ -10,7 +10,17 @@ from time import monotonic, sleep
 from typing import Protocol, TypeVar, runtime_checkable
 
 from kvbus.client import Client, Unreachable
-from kvbus.errors import ClientError, Internal, NoQuorum, Overloaded, ReadOnly, RequestTimeout, ShuttingDown, StaleEpoch
+from kvbus.errors import (
+    ClientError,
+    Conflict,
+    Internal,
+    NoQuorum,
+    Overloaded,
+    ReadOnly,
+    RequestTimeout,
+    ShuttingDown,
+    StaleEpoch,
+)
 
 OUTAGES = (Unreachable, RequestTimeout, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, Internal)
 """The errors that may end without any change to the request."""
@@ -23,17 +33,19 @@ Result = TypeVar("Result")
 logger = logging.getLogger("kvbus.contrib")
 
 
-def through_failover(call: Callable[[], Result]) -> Result:
-    """Repeat an idempotent call for up to a minute while the cluster is unavailable.
+def through_failover(call: Callable[[], Result], seconds: float = FAILOVER_SECONDS) -> Result:
+    """Repeat an idempotent call while the cluster is unavailable.
 
     Args:
         call: The call. A write must have an idempotency key, or be harmless if it is applied twice or late.
+        seconds: The time after which no further attempt starts.
     """
-    deadline, unknown = monotonic() + FAILOVER_SECONDS, None
+    deadline, unknown = monotonic() + seconds, None
     while True:
         try:
             return call()
-        except OUTAGES as error:
+        # A call that has waited in vain behind a stalled call on the same key raises ``Conflict``.
+        except (*OUTAGES, Conflict) as error:
             unknown = unknown if error.definite else error
             if monotonic() >= deadline:
                 # The caller must learn that an earlier attempt may have been applied.

@@ -83,9 +83,8 @@ def test_celery_loses_no_result_when_the_leader_is_killed(nodes, app):
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_celery_task_fails_if_its_outcome_is_too_large(app, fails):
-    error = app.tasks["large"].delay(fails).get(timeout=60, propagate=False)
-    assert (type(error).__name__, "value_bytes" in str(error)) == ("EncodeError", True)
+def test_celery_stores_an_outcome_above_the_value_limit(app, fails):
+    assert str(app.tasks["large"].delay(fails).get(timeout=60, propagate=False)) == "x" * 20_000
 
 
 def test_celery_results_expire(nodes, tmp_path):

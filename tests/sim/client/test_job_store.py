@@ -11,7 +11,7 @@ from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.triggers.date import DateTrigger
 
-from kvbus import RequestTimeout, TooLarge
+from kvbus import ClientError, RequestTimeout, TooLarge
 from kvbus.contrib.apscheduler import KvbusJobStore
 from kvbus.errors import ConfigError
 
@@ -111,3 +111,13 @@ def test_write_whose_reply_is_lost_succeeds_once(kvbus_cluster, monkeypatch):
         store.add_job(job("a", NOW))
         store.remove_job("a")
         assert (len(replies), store.get_all_jobs()) == (4, [])
+
+
+def test_reads_wait_for_one_deadline_and_never_end_the_scheduler(kvbus_cluster):
+    with started(kvbus_cluster, "one") as store:
+        kvbus_cluster.stop("n1")
+        started_at = kvbus_cluster.now()
+        with pytest.raises(ClientError):
+            store.get_due_jobs(NOW)
+        assert store.get_next_run_time() <= datetime.now(UTC)
+        assert kvbus_cluster.now() - started_at < 2.5 * store._client.deadline_ms / 1000

@@ -1,0 +1,162 @@
+"""The Celery backend's chords and large results. The tests call the backend as a worker does."""
+
+from __future__ import annotations
+
+import sys
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+from celery import Celery
+from celery.app.task import Context
+from celery.backends.base import KeyValueStoreBackend
+from celery.canvas import Signature
+from celery.exceptions import ChordError
+
+from kvbus import ClientError
+from kvbus.contrib.chords import Chord
+
+KEYSPACES = {"keys": "cp", "tags": {"mode": "cp", "placement": "tags"}}
+pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
+LARGE = "x" * 50_000
+_numbers = count()
+
+
+@pytest.fixture(params=KEYSPACES)
+def app(request, kvbus_cluster, monkeypatch):
+    url = kvbus_cluster.url(keyspace=request.param)
+    with Celery(broker="memory://", backend=url, set_as_current=False) as app:
+        app.conf.update(result_expires=600, result_backend_transport_options={"deadline_ms": 1000})
+        app.bodies = []
+        monkeypatch.setattr(Signature, "delay", lambda body, results: app.bodies.append(results))
+        yield app
+
+
+class Header:
+    """A chord whose tasks the test finishes one by one."""
+
+    def __init__(self, app, size):
+        self.app, self.id = app, f"chord-{next(_numbers)}"
+        self.ids = [f"{self.id}-{index}" for index in range(size)]
+        self.body = app.signature("total", task_id=f"{self.id}-body")
+
+    def start(self, results=None):
+        self.app.backend.apply_chord((self.id, results or [*map(self.app.AsyncResult, self.ids)]), self.body)
+        self.app.backend.set_chord_size(self.id, len(self.ids))
+        return self
+
+    def request(self, index):
+        return Context(id=self.ids[index], group=self.id, group_index=index, chord=dict(self.body))
+
+    def finish(self, *indexes, result=None):
+        for index in indexes:
+            self.app.backend.mark_as_done(self.ids[index], result or index, self.request(index))
+
+    def finish_as_0_6_0(self, index):
+        self.app.backend.store_result(self.ids[index], index, "SUCCESS")
+        KeyValueStoreBackend.on_chord_part_return(self.app.backend, self.request(index), "SUCCESS", index)
+
+
+def stored_keys(app):
+    return [entry.key for entry in app.backend._client.scan()]
+
+
+def test_a_redelivered_task_counts_once(app):
+    header = Header(app, 3).start()
+    header.finish(2, 2, 0, 2)
+    assert app.bodies == []
+    header.finish(1, 1, 0)
+    assert app.bodies == [[0, 1, 2]]
+    header.start().finish(0, 1, 2)
+    assert app.bodies == [[0, 1, 2]] * 2
+
+
+def test_a_nested_header_keeps_its_structure(app):
+    header = Header(app, 3)
+    first, *others = map(app.AsyncResult, header.ids)
+    header.start([first, app.GroupResult("inner", others)]).finish(0, 1, 2)
+    assert app.bodies == [[0, [1, 2]]]
+
+
+def test_a_task_can_be_added_to_a_running_chord(app):
+    header = Header(app, 1).start()
+    header.ids.append("added")
+    app.backend.add_to_chord(header.id, None)
+    header.finish(0, 1)
+    assert app.bodies == [[0, 1]]
+
+
+def test_a_failed_task_fails_the_body_once(app):
+    header = Header(app, 2).start()
+    app.backend.mark_as_failure(header.ids[0], ValueError("broken"), request=header.request(0))
+    header.finish(1)
+    error = app.AsyncResult(header.body.id).result
+    assert (type(error), "ValueError('broken')" in str(error), app.bodies) == (ChordError, True, [])
+    app.backend.forget(header.body.id)
+    header.finish(1)
+    assert app.AsyncResult(header.body.id).state == "PENDING"
+
+
+def test_the_cost_of_a_task_does_not_grow_with_its_chord(app):
+    def bytes_received(size):
+        header, sizes = Header(app, size).start(), []
+        app.backend._client._shell.loses_reply = lambda body: sizes.append(len(body))
+        header.finish(0)
+        return sum(sizes)
+
+    assert bytes_received(500) < 1.5 * bytes_received(5)
+
+
+def test_a_chord_outlives_result_expires_while_its_tasks_return(app, kvbus_cluster):
+    app.backend.expires = 4
+    header = Header(app, 5).start()
+    for index in range(5):
+        kvbus_cluster.sleep(3)
+        header.finish(index, result=LARGE)
+    assert app.bodies == [[LARGE] * 5]
+
+
+def test_a_redelivery_starts_the_body_if_the_last_worker_has_died(app, monkeypatch, kvbus_cluster):
+    monkeypatch.setattr("kvbus.contrib.chords.FAILOVER_SECONDS", 2)
+    monkeypatch.setattr("kvbus.contrib.chords.sleep", kvbus_cluster.sleep)
+    header, claim = Header(app, 1).start(), Chord.claim
+    with patch.object(Chord, "claim", lambda chord: sys.exit(claim(chord))), pytest.raises(SystemExit):
+        header.finish(0)
+    header.finish(0)
+    assert app.bodies == [[0]]
+
+
+def test_chords_finish_during_an_upgrade_from_0_6_0(app):
+    started_by_old = Header(app, 2)
+    KeyValueStoreBackend._apply_chord_incr(
+        app.backend, (started_by_old.id, [*map(app.AsyncResult, started_by_old.ids)]), None
+    )
+    old_first, old_last = Header(app, 2).start(), Header(app, 2).start()
+    app.set_current()
+    for header in (started_by_old, old_first):
+        header.finish_as_0_6_0(0)
+        header.finish(1)
+    old_last.finish(0)
+    old_last.finish_as_0_6_0(1)
+    assert app.bodies == [[0, 1]] * 3
+
+
+def test_a_large_result_is_stored_in_parts_which_go_with_it(app):
+    backend = app.backend
+    backend.store_result("task", LARGE + "started", "STARTED")
+    count_of_keys = len(stored_keys(app))
+    backend.mark_as_done("task", LARGE)
+    assert (app.AsyncResult("task").get(), len(stored_keys(app))) == (LARGE, count_of_keys)
+    backend.expire(backend.get_key_for_task("task"), 100_000)
+    assert min(each.ttl_ms for each in backend._client.scan(with_values=True, with_ttl=True)) > 99_000_000
+    backend.forget("task")
+    assert stored_keys(app) == []
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(0.1, 1), (5, 5)])
+def test_a_read_waits_for_one_deadline_or_for_its_timeout(app, kvbus_cluster, timeout, seconds):
+    kvbus_cluster.stop("n1")
+    started_at = kvbus_cluster.now()
+    with pytest.raises(ClientError):
+        app.AsyncResult("task").get(timeout=timeout)
+    assert seconds <= kvbus_cluster.now() - started_at < seconds + 1.5
