@@ -1,4 +1,4 @@
-"""Build hooks: the description for a package index, and the deployment files that ``kvbus init`` copies."""
+"""Build hooks: the description for a package index, the files that ``kvbus init`` copies, and the manual."""
 
 from __future__ import annotations
 
@@ -46,8 +46,10 @@ class Description(MetadataHookInterface):
 
 
 class DeploymentFiles(BuildHookInterface):
-    """Adds the deployment files to the wheel. An editable installation reads them from the checkout instead."""
+    """Adds the deployment files and the manual to the wheel. An editable installation reads them from the checkout."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version != "editable":
             build_data["force_include"] |= {name: f"kvbus/deployment/{name}" for name in _DEPLOYMENT_FILES}
+            pages = (page.relative_to(self.root).as_posix() for page in Path(self.root, "docs").rglob("*.md"))
+            build_data["force_include"] |= {page: f"kvbus/{page}" for page in pages}

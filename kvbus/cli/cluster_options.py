@@ -11,18 +11,45 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from kvbus.errors import ConfigError
+
 _PANEL = "Connection"
+_URL_SCHEME = "kvbus://"
+
+
+def _apply_url(context: typer.Context, connect: str | None) -> str | None:
+    """Make the keyspace and the timeout of a cluster URL the defaults of the command's options."""
+    url = connect or (os.environ.get("KVBUS_CONNECT") if context.params.get("folder") is None else None)
+    if url is not None and url.startswith(_URL_SCHEME):
+        from kvbus.client.url import parse_url, split_options
+
+        try:
+            keyspace, (location, defaults) = parse_url(url).keyspace, split_options(url)
+        except ConfigError as error:
+            raise typer.BadParameter(str(error)) from None
+        # An option that can be repeated restricts the command, and a URL must not make a backup partial.
+        takes_one = any(each.name == "ks" and not each.multiple for each in context.command.params)
+        if takes_one and location.removeprefix(_URL_SCHEME).partition("/")[2]:
+            defaults["ks"] = keyspace
+        context.default_map = defaults
+    return connect
+
+
 _OPTIONS = {
     "folder": Annotated[
         Path | None,
-        typer.Option("--dir", help="Directory of a local cluster (or set KVBUS_DIR).", rich_help_panel=_PANEL),
+        typer.Option(
+            "--dir", help="Directory of a local cluster (or set KVBUS_DIR).", rich_help_panel=_PANEL, is_eager=True
+        ),
     ],
     "connect": Annotated[
         str | None,
         typer.Option(
             "--connect",
             metavar="tcp://HOST:PORT[,…]",
-            help="Node addresses to try, in order (or set KVBUS_CONNECT).",
+            help="Node addresses to try, in order, or a kvbus:// URL (or set KVBUS_CONNECT).",
+            callback=_apply_url,
+            is_eager=True,
             rich_help_panel=_PANEL,
         ),
     ],

@@ -142,6 +142,10 @@ def addresses(cluster: ClusterOptions) -> list[str]:
         ConfigError: The directory does not contain a cluster.
     """
     folder, connect = cluster.or_environment()
+    if connect is not None and connect.startswith("kvbus://"):
+        from kvbus.client.url import parse_url
+
+        return list(parse_url(connect).addresses)
     if connect is not None:
         return [_parse_address(part.strip()) for part in connect.split(",")]
     if folder is not None:

@@ -65,7 +65,7 @@ _PANELS = {
         "weight": ("cluster.members:weight", "Change a node's share of the data."),
         "replicas": ("cluster.members:replicas", "Raise the replication factor or add a data centre."),
         "autoscale": ("cluster.autoscale:autoscale", "Add and remove nodes as the load changes."),
-        "keyspace": ("cluster.keyspace:app", "Add, change or drop a keyspace."),
+        "keyspace": ("cluster.keyspace:app", "List, add, change or drop keyspaces."),
     },
     "Back up and restore": {
         "backup": ("backup.create:backup", "Back up a running cluster to a directory or to S3."),

@@ -33,7 +33,7 @@ ValueOutputOption = Annotated[
         help="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
     ),
 ]
-KeyspaceOption = Annotated[str, typer.Option("--ks", help="Keyspace to use.", metavar="KEYSPACE")]
+KeyspaceOption = Annotated[str, typer.Option("--ks", "--keyspace", help="Keyspace to use.", metavar="KEYSPACE")]
 ReadQuorumOption = Annotated[
     int | None,
     typer.Option("--r", min=1, max=255, help="Number of replicas that must respond.", rich_help_panel=_QUORUM),

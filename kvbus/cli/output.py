@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from kvbus.cli.manual import with_manual_paths
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.errors import ClientError, ConfigError, KvbusError, NoQuorum
 from kvbus.system.byte_text import escape_controls, escape_json_controls, readable
@@ -128,7 +129,7 @@ def print_error(error: KvbusError, output: Output = Output.TABLE) -> None:
     if output is Output.JSON:
         print_json({"error": _error_map(error)})
     else:
-        print_stderr(_line(error))
+        print_stderr(with_manual_paths(_line(error)))
 
 
 def print_os_error(error: OSError, output: Output = Output.TABLE) -> None:

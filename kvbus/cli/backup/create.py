@@ -32,7 +32,7 @@ def backup(
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", metavar="KEYSPACE", help="Back up only this keyspace. Can be repeated."),
+        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Back up only this keyspace. Can be repeated."),
     ] = None,
     each_group: Annotated[
         bool,

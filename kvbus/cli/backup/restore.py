@@ -55,7 +55,7 @@ def restore(
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", metavar="KEYSPACE", help="Restore only this keyspace. Can be repeated."),
+        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Restore only this keyspace. Can be repeated."),
     ] = None,
     into: Annotated[
         str | None, typer.Option(metavar="KEYSPACE", help="Restore the keyspace that --ks selects under this new name.")

@@ -31,7 +31,9 @@ RoleOption = Annotated[
 ]
 SpacesOption = Annotated[
     list[str] | None,
-    typer.Option("--ks", metavar="KEYSPACE", help="Restrict the client to this keyspace. Can be repeated."),
+    typer.Option(
+        "--ks", "--keyspace", metavar="KEYSPACE", help="Restrict the client to this keyspace. Can be repeated."
+    ),
 ]
 ReplaceOption = Annotated[
     bool, typer.Option("--replace", help="Rotate the key. The old key stays valid until you use --drop-old.")

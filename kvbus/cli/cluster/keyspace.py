@@ -1,4 +1,4 @@
-"""``kvbus keyspace``: add, change and drop the keyspaces of a running cluster."""
+"""``kvbus keyspace``: list, add, change and drop the keyspaces of a running cluster."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say
+from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say, table
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
-app = typer.Typer(help="Add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
+app = typer.Typer(help="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
 _DEADLINE_MS = 15_000
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
@@ -48,6 +48,21 @@ class Siblings(StrEnum):
 
     STOP = "stop"
     NEWEST = "newest"
+
+
+@app.command("list")
+def list_keyspaces(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
+    """List the keyspaces and their settings."""
+    with report_errors(output), connected(cluster) as connection:
+        keyspaces = connection.keyspaces
+    if output is Output.JSON:
+        print_json({"keyspaces": keyspaces})
+        return
+    rows = [
+        [name, str(each["mode"]), str(each.get("placement", "keys")), "yes" if each.get("typed") else "no"]
+        for name, each in keyspaces.items()
+    ]
+    table(["keyspace", "mode", "placement", "typed"], rows)
 
 
 @app.command()

@@ -30,7 +30,10 @@ def dump(
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.")] = "",
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
-        str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE)
+        str | None,
+        typer.Option(
+            "--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE
+        ),
     ] = None,
     all_keyspaces: Annotated[
         bool,

@@ -72,7 +72,8 @@ def load(
     ],
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
-        str | None, typer.Option("--ks", metavar="KEYSPACE", help="Keyspace for records that do not name one.")
+        str | None,
+        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace for records that do not name one."),
     ] = None,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,
