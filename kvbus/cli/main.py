@@ -71,6 +71,7 @@ _PANELS = {
         "backup": ("backup.create:backup", "Back up a running cluster to a directory or to S3."),
         "backups": ("backup.listing:backups", "List and verify backups."),
         "restore": ("backup.restore:restore", "Restore a backup into a cluster of any size."),
+        "adopt": ("cluster.adopt:adopt", "Prepare a node of a cluster restored from snapshots."),
     },
     "Maintain storage": {
         "flush": ("storage.maintenance:flush", "Flush memtables to disk."),
