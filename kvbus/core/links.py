@@ -260,8 +260,7 @@ class Links:
                 mask &= ~(1 << peer)
         return mask
 
-    def postpone_silence(self, now: float) -> None:
-        """Give the peers that are about to become silent a moment more, but only once. Call :meth:`poll` next."""
+    def _postpone_silence(self, now: float) -> None:
         previous, self._postponed_until = self._postponed_until, now + _READ_SECONDS
 
         def postponed(at: float) -> float:
@@ -270,10 +269,15 @@ class Links:
         for link in self._links:
             link.silent_at, link.stalled_at = postponed(link.silent_at), postponed(link.stalled_at)
 
-    def poll(self, now: float) -> bool:
-        """Return whether a peer may have become silent since the last call. Call again at ``next_silence``."""
+    def poll(self, now: float, *, has_unread_frames: bool = False) -> bool:
+        """Return whether a peer may have become silent since the last call. Call again at ``next_silence``.
+
+        With ``has_unread_frames``, the peers that are about to become silent get a moment more, but only once.
+        """
         if now < self.next_silence:
             return False
+        if has_unread_frames:
+            self._postpone_silence(now)
         times = [at for link in self._links for at in (link.silent_at, link.stalled_at)]
         for peer, until in list(self._congested_until.items()):
             if now < until:

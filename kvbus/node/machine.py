@@ -300,10 +300,8 @@ class Node:
         if self.topology.dropped_spaces and (tick.topology_changed or now >= self._keyspace_cleaner.check_at):
             self._keyspace_cleaner.step(tick, out)
         if now >= links.next_silence:
-            if tick.persisted is not None:
-                # The result of a blocking commit precedes the responses that have arrived during it.
-                links.postpone_silence(now)
-            tick = tick.replace(fell_silent=links.poll(now))
+            # The result of a blocking commit precedes the responses that have arrived during it.
+            tick = tick.replace(fell_silent=links.poll(now, has_unread_frames=tick.persisted is not None))
         if tick.jobs or tick.gossip:
             self._step_gossip(tick, out)
         return tick
