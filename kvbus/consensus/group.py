@@ -19,6 +19,8 @@ The replica follows these rules:
 - A committed entry is applied even if this replica's own copy is not durable yet. This is safe because a majority
   has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
+- A follower that avoids its leader *challenges* it with a pre-vote, which only other such followers grant. With a
+  majority, it campaigns as in a leader transfer. Unlike a transfer, this needs no link to the leader.
 - Just after its start, a replica campaigns only if all connected members grant its pre-vote. If the members were
   restored from disk images of different ages, the one with the newest log then becomes the leader.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
@@ -96,6 +98,7 @@ class Group:
         delays: The seconds by which the timeouts for each peer are extended, because its link is congested. The caller
             keeps this mapping up to date. Safety does not depend on any timeout.
         connected: Returns the nodes to which this node has a link.
+        avoided: Returns the connected peers that this node does not want as leaders.
         reserved_votes: Stores the term and the vote while the commit log is full.
     """
 
@@ -113,6 +116,7 @@ class Group:
         move_epoch: int = 0,
         delays: Mapping[NodeIndex, float] | None = None,
         connected: Callable[[], NodeMask] = int,
+        avoided: Callable[[], NodeMask] = int,
         reserved_votes: ReservedVotes | None = None,
     ) -> None:
         self.group_id = group_id
@@ -131,7 +135,8 @@ class Group:
         self._votes = VoteTally(self._member_count)
         # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
         self._vote_delay = 0.0
-        self._connected = connected
+        self._connected, self._avoided = connected, avoided
+        self._challenge_at = now
         self._abstainers: Sequence[NodeIndex] = ()
         # It becomes -inf as soon as the group has a leader.
         self._unanimous_until = now + _UNANIMOUS_ELECTIONS * timing.election_seconds
@@ -197,6 +202,13 @@ class Group:
             self._advance_pins(now)
         leader_state = self.leader_state
         if leader_state is None:
+            if not self._wants_other_leader():
+                self._challenge_at = now + self._timing.heartbeat_seconds * self._member_position
+            elif now >= self._challenge_at and self.log.is_complete:
+                # The replica keeps following, because the other voters may be content with the leader.
+                self._challenge_at = now + self._election_timeout / 2
+                self._request_pre_votes(output)
+                self._votes.add_vote(self.me, self.log.learner_generation > 0)
             if now >= self._election_at:
                 if now < self._election_at + self._awaited_delay():
                     return now + self._timing.heartbeat_seconds
@@ -217,6 +229,13 @@ class Group:
             self._promote_learners(leader_state, now, output)
             self._advance_commit_and_reads(output)
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
+
+    def _wants_other_leader(self) -> bool:
+        """Return whether this replica avoids its leader, and has good links to a majority without it."""
+        if self.leader is None or not (avoided := self._avoided()) >> self.leader & 1:
+            return False
+        good = self._connected() & ~avoided
+        return 2 * (1 + sum(good >> peer & 1 for peer in self._peers)) > self._member_count
 
     @property
     def _is_storing_vote(self) -> bool:
@@ -348,10 +367,7 @@ class Group:
         if leader_state is None or not self.accepts_proposals(now) or not leader_state.is_nearly_caught_up(target):
             return False
         # Writes pause meanwhile, so the target gets half of the time to catch up, and the rest only for its election.
-        # A leader whose own links are slow needs a round trip, or it could never hand over under load.
-        election_seconds, round_trip_seconds = self._timing.election_seconds, leader_state.round_trip(self._timing)
-        catch_up_seconds = min(max(election_seconds / 2, round_trip_seconds), 2 * election_seconds)
-        leader_state.begin_transfer(target, now + catch_up_seconds)
+        leader_state.begin_transfer(target, now + self._timing.election_seconds / 2)
         self._maybe_send_timeout_now(leader_state, output)
         return True
 
@@ -387,7 +403,7 @@ class Group:
             self._handle_vote_request(peer, message, now, output)
             return
         if isinstance(message, VoteResponse) and message.is_pre_vote and message.is_granted:
-            if self.role is Role.PRE_CANDIDATE and message.term == self.log.term + 1:
+            if message.term == self.log.term + 1 and (self.role is Role.PRE_CANDIDATE or self._wants_other_leader()):
                 self._count_vote(peer, message.learner_generation > 0, now, output)
             return
         if message.term < self.log.term:
@@ -494,7 +510,8 @@ class Group:
         log, has_newer_term = self.log, message.term > self.log.term
         lease_seconds = self._timing.election_seconds + (0.0 if self.leader in (None, peer) else self._awaited_delay())
         is_in_lease = self.leader_state is not None or now < self._leader_contact_at + lease_seconds
-        is_considered = message.is_leader_transfer or not is_in_lease
+        is_challenge = message.is_pre_vote and peer != self.leader and self._wants_other_leader()
+        is_considered = message.is_leader_transfer or is_challenge or not is_in_lease
         is_granted = is_considered and log.grant_vote(peer, message)
         if is_considered and not message.is_pre_vote:
             if has_newer_term:
@@ -520,12 +537,15 @@ class Group:
                 self.log.resume_after_applied()
         if not self.log.is_complete:
             return
-        self.role, self._votes = Role.PRE_CANDIDATE, VoteTally(self._member_count)
-        log = self.log
+        self.role = Role.PRE_CANDIDATE
+        self._request_pre_votes(output)
+        self._count_vote(self.me, self.log.learner_generation > 0, now, output)
+
+    def _request_pre_votes(self, output: Output) -> None:
+        log, self._votes = self.log, VoteTally(self._member_count)
         request = RequestVote(log.term + 1, log.last_index, log.term_at(log.last_index), is_pre_vote=True)
         for peer in self._peers:
             self._send(output, peer, request, log.hard_state_lsn)
-        self._count_vote(self.me, log.learner_generation > 0, now, output)
 
     def _campaign(self, now: float, output: Output, *, is_leader_transfer: bool = False) -> None:
         log = self.log
@@ -549,8 +569,11 @@ class Group:
             # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
             self._abandon_election()
         elif self._votes.add_vote(voter, is_learner, self._abstainers):
-            if self.role is not Role.PRE_CANDIDATE:
+            if self.role is Role.CANDIDATE:
                 self._become_leader(now, output)
+            elif self.role is Role.FOLLOWER:
+                # A majority has granted the challenge.
+                self._campaign(now, output, is_leader_transfer=True)
             elif now >= self._unanimous_until or self._has_all_connected_votes():
                 self._campaign(now, output)
 

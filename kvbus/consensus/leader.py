@@ -306,10 +306,6 @@ class LeaderState:
         """Return whether the no-op entry is durable here, and a quorum has acknowledged a heartbeat of this term."""
         return self._log.durable_index >= self.noop_index and self._confirmed_round() > 0
 
-    def round_trip(self, timing: Timing) -> float:
-        """Return a generous estimate of the seconds that a quorum takes to respond, from the heartbeats in flight."""
-        return 2 * (self.round - self._confirmed_round()) * timing.heartbeat_seconds
-
     def new_learners(self) -> list[Progress]:
         """Return the learners for which no promotion entry has been appended yet."""
         return [

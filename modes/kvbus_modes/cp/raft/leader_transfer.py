@@ -13,7 +13,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.features import RACK_LEADERS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import AVOIDS_ONLY_RECEIVER, AVOIDS_SOME, REACHES_ALL, REACHES_SOME
+from kvbus_modes.cp.frames import AVOIDS_SOME, REACHES_ALL, REACHES_SOME
 from kvbus_modes.cp.raft.wanted_leader import Choice, Owner, Reach, wanted_leader
 
 _STABLE_SECONDS = 2.0
@@ -84,7 +84,6 @@ class LeaderTransfer:
             self.transfer_all(now, output)
         elif now >= self._review_at:
             self._review_at = now + 1 / _REVIEWS_PER_SECOND
-            self._yield_to_accusers(now, output)
             previous, self._wanted = self._wanted, {}
             for group_id, group in self._groups.items():
                 if group.leader_state is not None and (choice := self._choose(group_id, now)).node != self._me:
@@ -94,14 +93,6 @@ class LeaderTransfer:
                     ):
                         since = now
                     self._wanted[group_id] = group.log.term, choice.node, since
-
-    def _yield_to_accusers(self, now: float, output: Output) -> None:
-        """Give up the groups in which most of the other voters avoid this node, and no other."""
-        accusers = mask_of([peer for peer, flags in self.peer_flags.items() if flags & AVOIDS_ONLY_RECEIVER])
-        for group_id in self._groups if accusers else ():
-            others = mask_of(self._topology.raft_voters[group_id]) & ~(1 << self._me)
-            if 2 * (others & accusers & self._links.reachable()).bit_count() > others.bit_count() > 1:
-                self.transfer_away(group_id, now, output)
 
     def _choose(self, group_id: int, now: float) -> Choice:
         """Gather the facts about a group, and return its wanted leader."""

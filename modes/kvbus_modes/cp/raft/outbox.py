@@ -71,8 +71,6 @@ class Outbox:
             out.send_peer(peer, _head(frames.HEARTBEATS, 0, epoch, is_full) + pack_heartbeats(heartbeats))
         for (peer, after_lsn), responses in responses_by_peer.items():
             reach = reach_flags(self._topology, self._links)
-            if self._links.unreliable() == 1 << peer:
-                reach |= frames.AVOIDS_ONLY_RECEIVER
             frame = _head(frames.HEARTBEAT_ANSWERS, 0, epoch, is_full, reach) + pack_heartbeat_responses(responses)
             if after_lsn > durable_lsn:
                 self.waiting.append((after_lsn, peer, frame))
