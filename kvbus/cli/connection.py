@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, cast
 from urllib.parse import quote
 
 import typer
@@ -206,6 +206,16 @@ def moving_replicas(topology: Mapping[str, object]) -> Sequence[tuple[int, int |
     return cast("Sequence[tuple[int, int | None, int]]", topology.get("moving", ()))
 
 
+class CopyReport(Protocol):
+    """The part of a node's report that describes the replicas that it is receiving."""
+
+    @property
+    def copied_replicas(self) -> int: ...
+
+    @property
+    def copying_seconds_left(self) -> int: ...
+
+
 class Progress(NamedTuple):
     """Rebalancing progress: the number of replicas still to move, and the total number of replicas."""
 
@@ -217,10 +227,10 @@ class Progress(NamedTuple):
         """Extract the progress from a ``topology`` reply."""
         return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
 
-    def text(self, leaving: Sequence[str], stats: Sequence[Mapping[str, int]] = ()) -> str:
+    def text(self, leaving: Sequence[str], reports: Collection[CopyReport] = ()) -> str:
         """Describe the progress, or return "" if no rebalancing is in progress.
 
-        ``leaving`` names the nodes that are being decommissioned, and ``stats`` holds each node's statistics.
+        ``leaving`` names the nodes that are being decommissioned, and ``reports`` has each node's report.
         """
         verb = "is" if len(leaving) == 1 else "are"
         prefix = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
@@ -229,9 +239,9 @@ class Progress(NamedTuple):
         if not self.moving:
             return ""
         description = f"{prefix}{self.moving} of {self.replicas} replicas are still to move"
-        if copied := sum(each.get("copied_replicas", 0) for each in stats):
+        if copied := sum(each.copied_replicas for each in reports):
             description += f", {copied} of them copied already"
-        if seconds := max((each.get("copying_seconds_left", 0) for each in stats), default=0):
+        if seconds := max((each.copying_seconds_left for each in reports), default=0):
             description += f"; about {seconds} s left" if seconds < 120 else f"; about {round(seconds / 60)} min left"
         return description
 

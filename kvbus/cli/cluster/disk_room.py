@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from kvbus.cli.status.survey import NodeReport
 from kvbus.store.disk_reserve import SpaceRequest, room_mib_of, space_shortages
 
 Stats = Mapping[str, int]
@@ -22,10 +23,9 @@ def shortages(
     size of the replicas on the owner where that average is lowest, because tables also hold garbage.
     """
     counts = Counter(node for row in owners for node in row)
+    reports = {name: NodeReport(stats=stats.get(name, {})) for name in names}
     replica_bytes = {
-        node: stats[names[node]]["engine_table_bytes"] // count
-        for node, count in counts.items()
-        if "engine_table_bytes" in stats.get(names[node], {})
+        node: size // count for node, count in counts.items() if (size := reports[names[node]].table_bytes) is not None
     }
     growth = Counter[str]()
     for partition, source, target in moving:
@@ -34,7 +34,7 @@ def shortages(
         if source is not None:
             growth[names[source]] -= size_bytes
     return space_shortages(
-        SpaceRequest(name, size_bytes, room_mib_of(reported), reported.get("disk_id"))
+        SpaceRequest(name, size_bytes, room_mib_of(reports[name].stats), reports[name].disk_id)
         for name, size_bytes in growth.items()
-        if "disk_free_mib" in (reported := stats.get(name, {}))
+        if reports[name].disk_free_bytes is not None
     )

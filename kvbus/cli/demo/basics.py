@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from time import perf_counter
 from typing import cast
@@ -16,6 +16,7 @@ from kvbus.cli.data.keys import clock_text
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
 from kvbus.cli.demo.dataset import records
 from kvbus.cli.demo.results import DemoFailed, Measurement, check, timed
+from kvbus.cli.status.survey import NodeReport
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.temporary import TemporaryCluster
@@ -116,7 +117,7 @@ def restart_node(cluster: TemporaryCluster, console: Console) -> list[Measuremen
     restart_seconds = timed(partial(cluster.start, "n3"))
     sample = list(records())[::34]
     with cluster.client("n3") as client:
-        keys = cast("int", client.stats()["engine_keys"])
+        keys = NodeReport(stats=cast("Mapping[str, int]", client.stats())).record_count or 0
         check(keys >= sum(1 for _ in records()), "n3 recovers all its keys from its commit log")
         for (key, value), reply in zip(
             sample, client.get_many([key for key, _ in sample], raise_on_error=True), strict=True

@@ -88,7 +88,7 @@ def _row(node: NodeView, report: NodeReport) -> list[str | Text]:
     from rich.text import Text
 
     state = member_state(node, report)
-    records, epoch = (str(report.stats.get(stat, "")) for stat in ("engine_keys", "topology_epoch"))
+    records, epoch = ("" if number is None else str(number) for number in (report.record_count, report.epoch))
     return [
         f"{node.name} (witness)" if node.is_witness else node.name,
         Text(state.name, STYLES[state.tone]),
@@ -117,8 +117,7 @@ def _problems(survey: Survey) -> Iterator[tuple[str, str]]:
 def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield notes with their colours, for example about rebalancing, clock skew and injected faults."""
     progress = Progress.of(survey.topology)
-    stats = [report.stats for report in survey.reports.values()]
-    if message := progress.text([node.name for node in survey.members if node.is_leaving], stats):
+    if message := progress.text([node.name for node in survey.members if node.is_leaving], survey.reports.values()):
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
     for warning in (*disk_warnings(survey), *restart_warnings(survey), *clock_warnings(survey)):
@@ -196,13 +195,13 @@ def _node_map(node: NodeView, report: NodeReport) -> dict[str, object]:
         "witness": node.is_witness,
         "witnesses": list(node.witnesses),
         "reachable": bool(stats),
-        "keys": stats.get("engine_keys"),
-        "epoch": stats.get("topology_epoch"),
+        "keys": report.record_count,
+        "epoch": report.epoch,
         "version": report.version,
         "disk_used_bytes": report.disk_used_bytes,
         "disk_free_bytes": report.disk_free_bytes,
         "read_only": report.is_read_only if stats else None,
-        "damaged_tables": stats.get("engine_damaged_tables", 0) if stats else None,
+        "damaged_tables": report.corrupt_tables if stats else None,
         "filling": report.is_rebuilding if stats else None,
         "collection_waits_for": report.collection_waits_for,
         "leads": report.groups_led,

@@ -103,7 +103,7 @@ def names(all_names: Sequence[str]) -> str:
 def member_state(node: NodeView, report: NodeReport) -> MemberState:
     """Return the most serious state of a member. ``node`` is the view that most members have of it."""
     is_flapping = "flapping" in node.conditions
-    if (seconds := report.stats.get("fsync_wait_seconds", 0)) >= _STALLED_SECONDS:
+    if (seconds := report.fsync_wait_seconds) >= _STALLED_SECONDS:
         return MemberState("hung", "bad", f"is hung: an fsync has not returned for {seconds:,} s; {_HUNG_ADVICE}")
     if node.is_hung and not report.stats:
         return MemberState("hung", "bad", f"is hung: it is connected but does not respond; {_HUNG_ADVICE}")
@@ -152,8 +152,8 @@ def wrong_clocks(survey: Survey) -> Iterator[Finding]:
     skews = skewed_clocks(survey.reports)
     is_one_down = not all(report.stats for report in survey.reports.values())
     for name, report in survey.reports.items():
-        offset_ms = report.stats.get("clock_offset_ms", 0)
-        if not report.stats.get("clock_confirmed", 1) and not report.hello.get("not_accepted"):
+        offset_ms = report.clock_offset_ms
+        if not report.is_time_confirmed and not report.hello.get("not_accepted"):
             skew = f"its clock is {_distance(skews[name])} the others; " if name in skews else ""
             fix = "start the members that are down, and synchronise" if is_one_down else "synchronise"
             message = f"{name} cannot confirm the time, so it removes no expired data; {skew}{fix} the clocks"
@@ -262,14 +262,14 @@ def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
 
 
 def _data_problems(report: NodeReport) -> Iterator[str]:
-    if report.stats.get("engine_damaged_tables"):
+    if report.corrupt_tables:
         yield "has corrupt tables, so other replicas serve those keys; see kvbus verify"
     if report.has_unrepairable_groups:
         yield (
             "has corrupt CP data, and the other replicas are too far behind to repair it; see "
             '"Corrupt data" in docs/operations/recovery.md'
         )
-    if report.stats.get("rolled_back"):
+    if report.is_rolled_back:
         yield "has gone back in time, for example to a disk snapshot; it is being rebuilt, and /readyz says why"
     if report.is_rebuilding:
         yield "had its data directory emptied or restored; it is rebuilding from all other owners of its keys"
@@ -303,7 +303,7 @@ def _missing_replicas(survey: Survey) -> Iterator[Finding]:
 def _collection_backlogs(survey: Survey) -> Iterator[Finding]:
     for node in survey.members:
         for mode in cast("Mapping[str, object]", survey.hello.get("modes", BUILT_IN)):
-            seconds = survey.reports[node.name].stats.get(f"{mode}_collection_lag_seconds", 0)
+            seconds = survey.reports[node.name].collection_lag_seconds(mode)
             if seconds > _MAX_COLLECTION_LAG_SECONDS:
                 yield Finding(
                     "copies",

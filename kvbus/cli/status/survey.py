@@ -42,6 +42,78 @@ class NodeReport:
         return str(self.hello["version"]) if "version" in self.hello else None
 
     @property
+    def record_count(self) -> int | None:
+        return self.stats.get("engine_keys")
+
+    @property
+    def epoch(self) -> int | None:
+        return self.stats.get("topology_epoch")
+
+    @property
+    def corrupt_tables(self) -> int:
+        return self.stats.get("engine_damaged_tables", 0)
+
+    @property
+    def is_rolled_back(self) -> bool:
+        return bool(self.stats.get("rolled_back"))
+
+    @property
+    def fsync_wait_seconds(self) -> int:
+        """How long the fsync in flight has taken so far."""
+        return self.stats.get("fsync_wait_seconds", 0)
+
+    @property
+    def clock_offset_ms(self) -> int:
+        """How far the node's clock is ahead of the cluster time."""
+        return self.stats.get("clock_offset_ms", 0)
+
+    @property
+    def is_time_confirmed(self) -> bool:
+        return bool(self.stats.get("clock_confirmed", 1))
+
+    def collection_lag_seconds(self, mode: str) -> int:
+        """Return how far the node is behind in removing the deleted and expired keys of a mode."""
+        return self.stats.get(f"{mode}_collection_lag_seconds", 0)
+
+    @property
+    def copied_replicas(self) -> int:
+        """The number of moving replicas that the node has copied, but does not own yet."""
+        return self.stats.get("copied_replicas", 0)
+
+    @property
+    def copying_seconds_left(self) -> int:
+        return self.stats.get("copying_seconds_left", 0)
+
+    @property
+    def flush_count(self) -> int:
+        return self.stats.get("engine_flushes", 0)
+
+    @property
+    def maintenance_failures(self) -> int:
+        return self.stats.get("engine_maintenance_failures", 0)
+
+    def engine_figure(self, name: str) -> int | None:
+        """Return one of the engine's own statistics for display, or None if the engine lacks it."""
+        return self.stats.get(f"engine_{name}")
+
+    @property
+    def frozen_memtables(self) -> int:
+        return self.stats.get("engine_frozen_memtables", 0)
+
+    @property
+    def is_compacting_all(self) -> bool:
+        return bool(self.stats.get("engine_compacting_all"))
+
+    @property
+    def table_bytes(self) -> int | None:
+        return self.stats.get("engine_table_bytes")
+
+    @property
+    def disk_id(self) -> int | None:
+        """A number that is equal for the nodes that share a file system."""
+        return self.stats.get("disk_id")
+
+    @property
     def is_rebuilding(self) -> bool:
         return bool(self.stats.get("ap_filling"))
 

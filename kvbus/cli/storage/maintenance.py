@@ -54,13 +54,13 @@ class JobProgress:
     @property
     def corrupt_tables(self) -> int:
         """The number of corrupt tables that the node reported in the latest poll."""
-        return 0 if self.after is None else _engine_stat(self.after, "damaged_tables")
+        return 0 if self.after is None else NodeReport(stats=self.after).corrupt_tables
 
     @property
     def failures(self) -> int:
         """The number of flushes and compactions that have failed since the request."""
         now = self.before if self.after is None else self.after
-        return _engine_stat(now, "maintenance_failures") - _engine_stat(self.before, "maintenance_failures")
+        return NodeReport(stats=now).maintenance_failures - NodeReport(stats=self.before).maintenance_failures
 
 
 def flush(
@@ -115,19 +115,14 @@ def is_flushed(before: Stats, now: Stats) -> bool:
 
     ``before`` holds the stats from that time. Later writes may still be in memory.
     """
-    flushes = _engine_stat(now, "flushes") - _engine_stat(before, "flushes")
-    return _engine_stat(now, "frozen_memtables") == 0 or flushes > _engine_stat(before, "frozen_memtables")
+    earlier, latest = NodeReport(stats=before), NodeReport(stats=now)
+    return not latest.frozen_memtables or latest.flush_count - earlier.flush_count > earlier.frozen_memtables
 
 
 def is_compacted(before: Stats, now: Stats) -> bool:
     """Return whether the requested compaction has finished."""
     del before
-    return _engine_stat(now, "compacting_all") == 0
-
-
-def _engine_stat(stats: Stats, name: str) -> int:
-    """Return an engine statistic, or 0 if the engine does not provide it."""
-    return stats.get(f"engine_{name}", 0)
+    return not NodeReport(stats=now).is_compacting_all
 
 
 def _run_job(
@@ -221,16 +216,18 @@ def _sent(progress: JobProgress) -> int:
 
 
 def _change(progress: JobProgress, name: str) -> str:
-    if f"engine_{name}" not in progress.before:
+    old, new = (
+        NodeReport(stats=stats).engine_figure(name) for stats in (progress.before, progress.after or progress.before)
+    )
+    if old is None or new is None:
         return "–"
-    old, new = _engine_stat(progress.before, name), _engine_stat(progress.after or progress.before, name)
     return f"{old:,}" if old == new else f"{old:,} → {new:,}"
 
 
 def _state_text(progress: JobProgress) -> str:
     after = f" after {progress.seconds:.1f} s" if progress.after is not None else ""
     problems = f"; jobs that failed: {progress.failures}, see its log" if progress.failures else ""
-    if progress.failures and _engine_stat(progress.after or {}, "read_only"):
+    if progress.failures and NodeReport(stats=progress.after or {}).is_read_only:
         problems += "; the node is read-only, so check its free disk space"
     if progress.corrupt_tables:
         problems += f"; corrupt tables skipped: {progress.corrupt_tables}, see kvbus verify"

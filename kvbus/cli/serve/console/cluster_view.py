@@ -44,7 +44,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "keyspace_loads": _keyspace_loads(monitor.windows.values(), cast("Mapping[str, Fields]", report["keyspaces"])),
         "owners": [[names[index] for index in row] for row in owners],
         "moves": [(partition, names[target]) for partition, _, target in moving_replicas(survey.topology)],
-        "rebalancing": Progress.of(survey.topology).text(leaving, [each.stats for each in responding.values()]),
+        "rebalancing": Progress.of(survey.topology).text(leaving, responding.values()),
         "group_leaders": leaders[::run],
         "broken_links": [(name, other) for name, others in lost.items() for other in others],
         "findings": [

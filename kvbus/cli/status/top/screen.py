@@ -50,21 +50,21 @@ def frame(
     if message := refusal_note(windows):
         notes.append(Text(message, _BAD))
     if message := progress.text(
-        [node.name for node in nodes if node.is_leaving], [each.stats for each in windows.values()]
+        [node.name for node in nodes if node.is_leaving], [NodeReport(stats=each.stats) for each in windows.values()]
     ):
         notes.append(Text(f"{message}.", _BUSY))
     return Group(head, "", *notes, *([""] if notes else []), table)
 
 
 def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
-    stats = window.stats
+    report = NodeReport(stats=window.stats)
     return [
-        _number(window.per_second("answered_total")),
+        _number(window.answers_per_second),
         _milliseconds(window.latency_ms(0.5)),
         _milliseconds(window.latency_ms(0.99)),
-        _share(window.per_second("loop_busy_ms_total")),
-        "witness" if is_witness else _number(stats.get("engine_keys")),
-        _number(NodeReport(stats=stats).pending_hints()),
+        _share(window.busy_ms_per_second),
+        "witness" if is_witness else _number(report.record_count),
+        _number(report.pending_hints()),
         _number(window.per_second(REPAIRED_KEYS)),
     ]
 
