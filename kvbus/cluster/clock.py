@@ -16,6 +16,7 @@ from math import inf
 from struct import Struct
 from typing import NamedTuple
 
+from kvbus.core.diagnostics.round_trips import RoundTrips
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority
 from kvbus.core.tick import Effects, Tick
@@ -64,6 +65,7 @@ class ClusterClock:
         offset_ms: How far that reading is ahead of the cluster time. It is 0 while the time follows the wall clock.
         poll_at: The monotonic time from which :meth:`exchange` has queries to send.
         unanswered: The time of the latest query to each peer, until its reply arrives.
+        round_trips: The time that the peers have taken to reply.
     """
 
     def __init__(self, topology: Topology, links: Links, features: Mapping[str, Sequence[str]]) -> None:
@@ -73,6 +75,7 @@ class ClusterClock:
         self.wall_ms = self.offset_ms = 0
         self.poll_at = -inf
         self.unanswered: dict[NodeIndex, float] = {}
+        self.round_trips = RoundTrips[NodeIndex](lambda peer: topology.members[peer].dc)
         # The offsets of the wall clock and of the cluster time from the monotonic clock. They are equal while the time
         # follows the wall clock, and infinite before the first step.
         self.wall_offset_ms = self._time_offset_ms = inf
@@ -173,6 +176,7 @@ class ClusterClock:
                 _, queried_at, wall_ms, time_ms, is_confirmed = _REPLY.unpack(frame)
                 if self.unanswered.get(peer, inf) <= queried_at:
                     del self.unanswered[peer]
+                self.round_trips.record(peer, tick.now - queried_at)
                 # Assume that the peer read its clocks halfway through the round trip.
                 read_ms = (queried_at + tick.now) / 2 * 1000
                 confirmed_offset_ms = time_ms - read_ms if is_confirmed else None

@@ -93,6 +93,10 @@ class Gossip:
         """Record that a link to ``member`` has come up, or that the member has just joined."""
         self._failure_detector.record_link_up(member)
 
+    def incarnation_of(self, member: NodeIndex) -> int:
+        """Return the incarnation in the highest known heartbeat of ``member``, or 0 if none is known."""
+        return self._failure_detector.heartbeat(member)[0]
+
     def member_health(self, topology: Topology) -> dict[NodeIndex, MemberHealth]:
         """Return the failure detector's status for each member. A former member is down."""
         former = dict.fromkeys(map(NodeIndex, range(len(topology.members))), MemberHealth("down", ()))

@@ -31,7 +31,8 @@ def keeps_quorums(
 ) -> bool:
     """Return whether the partition's quorums can still be met when ``target`` becomes an owner.
 
-    ``current_peers`` are connected and have stored the topology. They work unless their ``reports`` say otherwise.
+    ``current_peers`` are connected, are not slow and have stored the topology. They work unless their ``reports`` say
+    otherwise.
     """
     if not adds_replica(topology.state, partition):
         return True

@@ -4,7 +4,8 @@ ZeroMQ's own thread answers heartbeats, so the connections of a node stay open w
 detector therefore probes its links, and reports a link as down if no frame follows. Any frame restores the link. The
 rest of the node handles a hung peer exactly as it handles a dead one.
 
-A peer that keeps answering late is *slow*. Its link stays up, but nodes and clients prefer other members.
+A peer that keeps answering late, or much later than its neighbours, is *slow*. Its link stays up, but nodes and clients
+prefer other members.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _MAX_GAP_SECONDS = 1.0
 _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
 _LATE_PROBES = 3
-"""A peer is slow if it has been late at this many recent checks. It is late if the previous probe is unanswered."""
+"""A peer is slow if it has been late at this many recent checks: its previous probe has lagged or is unanswered."""
 _RECENT_CHECKS = 8
 _SLOW_SECONDS = 3.0
 """A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
@@ -62,7 +63,7 @@ class HangDetector:
 
     def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
         self._topology, self._links, self._probe = topology, links, clock.query
-        self._unanswered = clock.unanswered
+        self._unanswered, self._round_trips = clock.unanswered, clock.round_trips
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = 0.0
         self.failing: NodeMask = 0
@@ -72,6 +73,7 @@ class HangDetector:
         """Return ``tick`` with a link event for each peer that has begun or ceased to hang."""
         links, now = self._links, tick.now
         for peer, is_up in tick.links:
+            self._round_trips.forget(peer)
             if is_up:
                 self._peers[peer] = _Peer()
             else:
@@ -100,14 +102,16 @@ class HangDetector:
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
         self.failing = self.late = 0
         for peer, state in self._peers.items():
-            state.late_checks = (state.late_checks << 1 | (peer in self._unanswered)) % (1 << _RECENT_CHECKS)
-            if state.late_checks & 1 and state.late_checks.bit_count() >= _LATE_PROBES:
+            is_unanswered = peer in self._unanswered
+            is_late = is_unanswered or self._round_trips.lags(peer)
+            state.late_checks = (state.late_checks << 1 | is_late) % (1 << _RECENT_CHECKS)
+            # The last probe of a single pause lags too, so a lag needs one more late check.
+            if is_late and state.late_checks.bit_count() >= (_LATE_PROBES if is_unanswered else _LATE_PROBES + 1):
                 state.slow_until = now + _SLOW_SECONDS
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= (self._unanswered.get(peer, inf) <= previous) << peer
-            is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
-            is_due = state.late_checks or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
+            is_due = state.late_checks or state.probed_at <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now

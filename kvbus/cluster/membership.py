@@ -36,6 +36,7 @@ from kvbus.cluster.paxos import (
 )
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.self_removal import SelfRemoval
+from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
@@ -542,6 +543,7 @@ class Membership:
         peers = mask_of([peer for peer, epoch in self._peer_epochs.items() if epoch >= topology.epoch])
         # Some versions without the feature send no reports.
         exempt = mask_of([peer for peer in self._peer_epochs if not self._peer_supports(peer, RAISE_REPLICAS)])
+        peers &= ~self._links.marked[Impairment.SLOW]
         peers &= self._links.reachable() & (exempt | mask_of(list(self._reports)) & ~self._awaited_reports)
         has_raft_groups = self._change_requests.raft_mode(topology.state) is not None
         return [

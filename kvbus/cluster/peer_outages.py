@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from kvbus.core.links import Impairment, Links
-from kvbus.core.probation import Probation
+from kvbus.core.probation import Probation, capped
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -22,13 +22,24 @@ class PeerOutages:
 
     Args:
         peer_supports: A function that returns whether a peer has announced a feature.
+        incarnation_of: A function that returns a peer's incarnation according to gossip, or 0.
     """
 
-    def __init__(self, topology: Topology, links: Links, peer_supports: Callable[[NodeIndex, str], bool]) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        links: Links,
+        peer_supports: Callable[[NodeIndex, str], bool],
+        incarnation_of: Callable[[NodeIndex], int],
+    ) -> None:
         self._topology, self._links, self._peer_supports = topology, links, peer_supports
+        self._incarnation_of = incarnation_of
         self._failures: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
-        # Announced stops are counted in the same way, but only for operators.
+        # Announced stops, and the failures that were crashes, are counted in the same way, but only for operators.
         self._stops: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
+        self._crashes: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
+        # The incarnation in which each peer has last failed. A higher one shows that the failure was a crash.
+        self._failed_in: dict[NodeIndex, int] = {}
         self._was_working: NodeMask = 0
         self._notified: NodeMask = 1 << links.me
 
@@ -50,20 +61,39 @@ class PeerOutages:
             lost |= self._was_working & (not is_up) << peer
         if lost or working != self._was_working:
             for peer in self._topology.state.current_members():
-                if lost >> peer & 1:
-                    (self._stops if stopping >> peer & 1 else self._failures)[peer].record_failure(now)
+                if (lost & stopping) >> peer & 1:
+                    self._stops[peer].record_failure(now)
+                    self._failed_in.pop(peer, None)
+                elif lost >> peer & 1:
+                    self._failures[peer].record_failure(now)
+                    self._failed_in[peer] = self._incarnation_of(peer)
+                    links.crashed &= ~(1 << peer)
             for peer, outages in (*self._failures.items(), *self._stops.items()):
                 if working >> peer & 1:
                     outages.record_recovery(now)
             links.mark(Impairment.STOPPING, stopping & working & ~lost)
             self._was_working = working
         if self._failures:
+            if tick.gossip:
+                self._count_crashes(now)
             for peer, each in self._failures.items() if late else ():
                 if late >> peer & 1:
                     each.record_delay(now)
-            peers = mask_of([peer for peer, each in self._failures.items() if now < each.until])
-            links.mark(Impairment.PROBATION, peers & self._topology.member_mask)
-            links.flapping = mask_of([peer for peer, each in self._failures.items() if each.is_repeated(now)])
+            members = self._topology.member_mask
+            failed_at = {
+                peer: (each.failed_at,)
+                for peer, each in self._failures.items()
+                if now < each.until and members >> peer & 1
+            }
+            links.on_probation = mask_of(list(failed_at))
+            links.mark(Impairment.PROBATION, mask_of(capped(failed_at, members.bit_count())))
+
+    def _count_crashes(self, now: float) -> None:
+        for peer in [peer for peer, failed_in in self._failed_in.items() if 0 < failed_in < self._incarnation_of(peer)]:
+            del self._failed_in[peer]
+            self._crashes[peer].record_failure(now)
+            self._crashes[peer].record_recovery(now)
+            self._links.crashed |= 1 << peer
 
     def announce_stop(self, out: Effects) -> None:
         """Notify the connected peers that have not been notified on their current link."""
@@ -75,11 +105,8 @@ class PeerOutages:
 
     def conditions(self, now: float) -> dict[str, NodeMask]:
         """Return the members that have each condition, by the name under which operators see it."""
-        marked = self._links.marked
-        masks = {
-            "slow": marked[Impairment.SLOW] & self._links.reachable(),
-            "probation": marked[Impairment.PROBATION],
-            "flapping": self._links.flapping,
-            "restarting": mask_of([peer for peer, each in self._stops.items() if each.is_repeated(now)]),
-        }
+        links = self._links
+        masks = {"slow": links.marked[Impairment.SLOW] & links.reachable(), "probation": links.on_probation}
+        for name, outages in (("flapping", self._failures), ("crashing", self._crashes), ("restarting", self._stops)):
+            masks[name] = mask_of([peer for peer, each in outages.items() if each.is_repeated(now)])
         return {name: mask & self._topology.member_mask for name, mask in masks.items()}

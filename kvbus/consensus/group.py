@@ -21,8 +21,8 @@ The replica follows these rules:
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
 - A follower that avoids its leader *challenges* it with a pre-vote, which only other such followers grant. With a
   majority, it campaigns as in a leader transfer. Unlike a transfer, this needs no link to the leader.
-- Just after its start, a replica campaigns only if all connected members grant its pre-vote. If the members were
-  restored from disk images of different ages, the one with the newest log then becomes the leader.
+- Just after its start, a replica campaigns only if all connected members that it does not avoid grant its pre-vote. If
+  the members were restored from disk images of different ages, the one with the newest log then becomes the leader.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
   leader appends an entry. The learner becomes a voter when it has that entry, and a quorum has acknowledged either
   the entry or a later heartbeat.
@@ -98,7 +98,7 @@ class Group:
         delays: The seconds by which the timeouts for each peer are extended, because its link is congested. The caller
             keeps this mapping up to date. Safety does not depend on any timeout.
         connected: Returns the nodes to which this node has a link.
-        avoided: Returns the connected peers that this node does not want as leaders.
+        rank: Returns how much this node avoids a member as a leader, or 0 if it does not.
         reserved_votes: Stores the term and the vote while the commit log is full.
     """
 
@@ -116,7 +116,7 @@ class Group:
         move_epoch: int = 0,
         delays: Mapping[NodeIndex, float] | None = None,
         connected: Callable[[], NodeMask] = int,
-        avoided: Callable[[], NodeMask] = int,
+        rank: Callable[[NodeIndex], int] = lambda member: 0,
         reserved_votes: ReservedVotes | None = None,
     ) -> None:
         self.group_id = group_id
@@ -135,7 +135,7 @@ class Group:
         self._votes = VoteTally(self._member_count)
         # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
         self._vote_delay = 0.0
-        self._connected, self._avoided = connected, avoided
+        self._connected, self._rank = connected, rank
         self._challenge_at = now
         self._abstainers: Sequence[NodeIndex] = ()
         # It becomes -inf as soon as the group has a leader.
@@ -231,11 +231,12 @@ class Group:
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
 
     def _wants_other_leader(self) -> bool:
-        """Return whether this replica avoids its leader, and has good links to a majority without it."""
-        if self.leader is None or not (avoided := self._avoided()) >> self.leader & 1:
+        """Return whether this replica avoids its leader, and has better links to a majority without it."""
+        if self.leader is None or not (leader_rank := self._rank(self.leader)):
             return False
-        good = self._connected() & ~avoided
-        return 2 * (1 + sum(good >> peer & 1 for peer in self._peers)) > self._member_count
+        connected = self._connected()
+        better = [peer for peer in self._peers if connected >> peer & 1 and self._rank(peer) < leader_rank]
+        return 2 * (1 + len(better)) > self._member_count
 
     @property
     def _is_storing_vote(self) -> bool:
@@ -579,7 +580,7 @@ class Group:
 
     def _has_all_connected_votes(self) -> bool:
         connected = self._connected()
-        return all(self._votes.has_granted(peer) for peer in self._peers if connected >> peer & 1)
+        return all(self._votes.has_granted(peer) or self._rank(peer) for peer in self._peers if connected >> peer & 1)
 
     def _abandon_election(self) -> None:
         """Return a pre-candidate or a candidate to the follower role. Its election timer keeps running."""

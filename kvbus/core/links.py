@@ -74,7 +74,6 @@ class PeerLink:
         "median_seconds",
         "new_samples",
         "outstanding",
-        "requested_at",
         "samples",
         "sent_bytes",
         "silent_at",
@@ -83,7 +82,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
-        self.heard_at = self.requested_at = -inf
+        self.heard_at = -inf
         self.outstanding = 0
         # ``sent_bytes`` and ``acked_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
@@ -148,8 +147,9 @@ class Links:
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
-        # The peers that are on probation after repeated outages.
-        self.flapping: NodeMask = 0
+        # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
+        self.on_probation: NodeMask = 0
+        self.crashed: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
         self.marked: dict[Impairment, NodeMask] = dict.fromkeys(Impairment, 0)
         self._impaired: NodeMask = 0
@@ -304,7 +304,6 @@ class Links:
         """
         link = self._links[peer]
         link.outstanding += 1
-        link.requested_at = now
         if size:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
@@ -317,7 +316,6 @@ class Links:
         self.wrote(peer, size, batch)
         link, at = self._links[peer], now + self.silent_after
         link.outstanding += 1
-        link.requested_at = now
         if link.silent_at == inf:
             link.silent_at = at
         if link.stalled_at == inf:
@@ -358,10 +356,6 @@ class Links:
     def heard_at(self, peer: NodeIndex) -> float:
         """Return when the latest frame arrived from ``peer``."""
         return self._links[peer].heard_at
-
-    def requested_at(self, peer: NodeIndex) -> float:
-        """Return when the latest request was sent to ``peer``."""
-        return self._links[peer].requested_at
 
     def record_congestion(self, peer: NodeIndex, delay_seconds: float, now: float) -> None:
         """Record that data has reached ``peer``, or has arrived from it, after a delay in a queue."""
@@ -439,13 +433,10 @@ class Links:
         return rank & ~ignored
 
     def ranked(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:
-        """Return the reachable ones of ``nodes``, with the best first.
-
-        Nodes of equal rank keep their order, except that flapping ones come last.
-        """
+        """Return the reachable ones of ``nodes``, with the best first. Nodes of equal rank keep their order."""
         reachable = [node for node in nodes if self._up >> node & 1]
         if self._impaired or self.responsive(now) != self._up:
-            reachable.sort(key=lambda node: (self.rank(node, now, need), self.flapping >> node & 1))
+            reachable.sort(key=lambda node: self.rank(node, now, need))
         return reachable
 
     def best(self, nodes: Iterable[NodeIndex], now: float, need: Need = Need.REQUEST) -> list[NodeIndex]:

@@ -10,14 +10,17 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
+from typing import TypeVar
 
-FIRST_SECONDS = 15.0
-"""The length of the first probation. Each further failure doubles it."""
-_MAX_FAILURES = 5
-"""This limits a probation to four minutes."""
+FIRST_SECONDS = 40.0
+"""The length of the first probation, which outlasts the pause between outages that are half a minute apart."""
+_MAX_FAILURES, _MAX_FACTOR = 4, 6
+"""Each further failure doubles the probation, up to four minutes."""
 _FORGET_SECONDS = 300.0
 """One failure is forgotten for each such period that a member works after its probation."""
 _REPEATED_FAILURES = 3
+
+_Node = TypeVar("_Node")
 
 
 @dataclass(slots=True)
@@ -27,7 +30,7 @@ class Probation:
     Attributes:
         failures: The number of outages that have not been forgotten.
         until: The end of the probation. It is inf during an outage, because only the time of working counts.
-        failed_at: The start of the latest outage.
+        failed_at: The start of the latest outage, or the time of a later sign of the fault.
     """
 
     failures: int = 0
@@ -44,16 +47,25 @@ class Probation:
     def record_recovery(self, now: float) -> None:
         """Record that the member works."""
         if self.until == inf:
-            self.until = now + FIRST_SECONDS * 2 ** (self.failures - 1)
+            self.until = now + FIRST_SECONDS * min(2 ** (self.failures - 1), _MAX_FACTOR)
 
     def record_delay(self, now: float) -> None:
         """Record a late response. It is no failure, but it prolongs a probation, because the fault may continue."""
         if now < self.until:
-            self.until = max(self.until, now + FIRST_SECONDS)
+            self.until, self.failed_at = max(self.until, now + FIRST_SECONDS), now
 
     def is_repeated(self, now: float) -> bool:
         """Return whether the member is on probation after so many outages that an operator should know."""
         return now < self.until and self.failures >= _REPEATED_FAILURES
+
+
+def capped(suspects: Mapping[_Node, tuple[float, ...]], node_count: int) -> list[_Node]:
+    """Return the suspects to avoid, which are those with the highest values.
+
+    Past faults count against at most half of the nodes, because the others could not carry the load. Source: Envoy's
+    ``max_ejection_percent``.
+    """
+    return sorted(suspects, key=suspects.__getitem__, reverse=True)[: node_count // 2]
 
 
 def culprits(complaints: Mapping[str, Collection[str]]) -> list[str]:
@@ -61,9 +73,12 @@ def culprits(complaints: Mapping[str, Collection[str]]) -> list[str]:
 
     A member with a bad network complains of all its peers. Each link is therefore blamed on the end that has more bad
     links, or else on the end that has drawn more complaints. If both ends are equal, neither is blamed.
+    A single bad link identifies neither end, and a member is never blamed on its own complaints alone.
     """
     links = dict.fromkeys((min(one, other), max(one, other)) for one, others in complaints.items() for other in others)
     link_counts = Counter(end for link in links for end in link)
     complaint_counts = Counter(other for others in complaints.values() for other in others)
     guilt = {name: (count, complaint_counts[name]) for name, count in link_counts.items()}
-    return sorted({max(link, key=guilt.__getitem__) for link in links if guilt[link[0]] != guilt[link[1]]})
+    worse = {max(link, key=guilt.__getitem__) for link in links if guilt[link[0]] != guilt[link[1]]}
+    min_links = min(2, len(complaints) - 1)
+    return [name for name in sorted(worse) if complaint_counts[name] and link_counts[name] >= min_links]

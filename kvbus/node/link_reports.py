@@ -49,8 +49,8 @@ class LinkReports:
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
         removals = len(self._topology.members) - members.bit_count()
-        up, marked = self._links.reachable(), self._links.marked
-        masks = ~up, self._links.hung, up & marked[Impairment.SLOW], marked[Impairment.PROBATION]
+        links, up = self._links, self._links.reachable()
+        masks = ~up, links.hung, up & links.marked[Impairment.SLOW], links.on_probation
         state = (*(members & mask for mask in masks), removals)
         if state != self._state:
             self._state = state

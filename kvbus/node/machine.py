@@ -135,7 +135,7 @@ class Node:
         self.gossip = protocols.gossip
         self.clock = protocols.clock
         self._hang_detector = None if self.clock is None else HangDetector(self.topology, self.links, self.clock)
-        self.outages = PeerOutages(self.topology, self.links, context.peer_supports)
+        self.outages = PeerOutages(self.topology, self.links, context.peer_supports, self.gossip.incarnation_of)
         self._early_frames = EarlyFrames(self.links)
         self.stopping = False
         self._membership = protocols.membership
@@ -259,7 +259,7 @@ class Node:
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
-        marked = links.marked.copy()
+        before = links.marked.copy(), links.on_probation
         tick = self._step_due_components(tick, has_cluster_input, out)
         if (detector := self._hang_detector) is None:
             self.outages.step(tick, failing=0, late=0)
@@ -269,7 +269,7 @@ class Node:
             self.outages.announce_stop(out)
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
-        links_changed = tick.links or links.marked != marked
+        links_changed = tick.links or (links.marked, links.on_probation) != before
         if tick.node_requests or tick.disconnected or tick.is_stopping or links_changed or tick.topology_changed:
             tick = self._admin_requests.handle(tick, out)
         if is_switching := self._switch_gate.is_active:

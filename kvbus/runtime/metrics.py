@@ -93,7 +93,7 @@ class NodeCollector(Collector):
         yield members
         conditions = GaugeMetricFamily(
             "kvbus_member_condition",
-            "1 if this node finds that a member has the condition (slow, probation, flapping or restarting).",
+            "1 if this node finds that a member has the condition (slow, probation, flapping, crashing or restarting).",
             labels=["member", "condition"],
         )
         for condition, peers in node.outages.conditions(self._clock()).items():

@@ -32,7 +32,8 @@ IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 class Finding(NamedTuple):
     """One problem in the cluster.
 
-    ``about`` is ``member``, ``link``, ``keyspace`` or ``copies``. ``name`` is the affected node or keyspace.
+    ``about`` is ``member``, ``link``, ``keyspace`` or ``copies``. ``name`` is the affected node, data centre or
+    keyspace.
     """
 
     about: str
@@ -55,6 +56,7 @@ def findings(survey: Survey) -> list[Finding]:
         *_absences(survey),
         *_refusals(survey),
         *link_findings(survey.members, {name: report.members for name, report in survey.reports.items()}),
+        *_bad_dc_links(survey),
         *_blocked_rebuilds(survey),
         *_missing_replicas(survey),
         *wrong_clocks(survey),
@@ -108,8 +110,9 @@ def member_state(node: NodeView, report: NodeReport) -> MemberState:
     if node.is_hung and not report.stats:
         return MemberState("hung", "bad", f"is hung: it is connected but does not respond; {_HUNG_ADVICE}")
     if is_flapping and node.status != "down":
+        is_up = node.status == "up" and bool(report.stats)
         silence = "" if report.stats else " and does not answer"
-        return MemberState("flapping", "bad", f"is flapping{silence}: {_FLAPPING_ADVICE}")
+        return MemberState("flapping", "bad", f"is flapping{silence}: {_FLAPPING_ADVICE}", is_up=is_up)
     if node.status != "up":
         how = "answers here, but" if report.stats else "does not answer, and"
         problem = f"is {node.status}: it {how} {names(node.witnesses or ['others'])} cannot reach it"
@@ -145,6 +148,11 @@ def link_findings(nodes: Sequence[NodeView], views: Mapping[str, Sequence[NodeVi
     up = {node.name: views[node.name] for node in nodes if node.status == "up" and views.get(node.name)}
     for name, others in lost_links(up).items():
         yield Finding("link", name, f"{name} has no link to {names(others)}")
+
+
+def _bad_dc_links(survey: Survey) -> Iterator[Finding]:
+    for dc, condition in survey.bad_dcs.items():
+        yield Finding("link", dc, f"the links to data centre {dc} are {condition}; check the network between the sites")
 
 
 def wrong_clocks(survey: Survey) -> Iterator[Finding]:

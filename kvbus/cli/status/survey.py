@@ -41,6 +41,10 @@ class NodeReport:
         """The node's kvbus version, or None if it reported none."""
         return str(self.hello["version"]) if "version" in self.hello else None
 
+    def members_with(self, condition: str) -> Sequence[str]:
+        """Return the members that have a condition according to this node."""
+        return cast("Sequence[str]", self.topology.get(condition, ()))
+
     @property
     def record_count(self) -> int | None:
         return self.stats.get("engine_keys")
@@ -184,6 +188,7 @@ class Survey(NamedTuple):
         topology: The ``topology`` reply of the same member.
         members: Each member, with the status that most nodes report for it.
         reports: Each member's replies, by name.
+        bad_dcs: The condition of each data centre whose links to the others are ``flapping`` or ``slow``.
     """
 
     contacted: str
@@ -191,6 +196,7 @@ class Survey(NamedTuple):
     topology: Mapping[str, object]
     members: Sequence[NodeView]
     reports: Mapping[str, NodeReport]
+    bad_dcs: Mapping[str, str] = {}
 
 
 def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
@@ -210,16 +216,40 @@ def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
 
 def combine_reports(contacted: str, newest: NodeReport, reports: Mapping[str, NodeReport]) -> Survey:
     """Return the survey in which each member has its majority status, and the conditions for which it is to blame."""
-    views = {name: report.members for name, report in reports.items()}
+    observers = {name: report for name, report in reports.items() if report.members}
+    # A new incarnation proves a crash or a restart, so one observer is enough. Other complaints concern links.
     blamed = {
-        each: culprits({name: [node.name for node in view if each in node.conditions] for name, view in views.items()})
-        for each in CONDITIONS
+        condition: {name for report in observers.values() for name in report.members_with(evidence)}
+        for condition, evidence in (("flapping", "crashing"), ("restarting", "restarting"))
     }
+    bad_dcs: dict[str, str] = {}
+    for condition in ("slow", "flapping"):
+        known = blamed.setdefault(condition, set())
+        complaints = {
+            name: [other for other in report.members_with(condition) if other not in known]
+            for name, report in observers.items()
+        }
+        guilty = set(culprits(complaints))
+        for dc, names in _cut_off_dcs(newest.members, complaints, guilty).items():
+            bad_dcs[dc], guilty = condition, guilty - names
+        known |= guilty
     members = [
         replace(node, conditions=tuple(each for each in CONDITIONS if node.name in blamed[each]))
-        for node in majority_view(newest.members, views.values())
+        for node in majority_view(newest.members, [report.members for report in reports.values()])
     ]
-    return Survey(contacted, newest.hello, newest.topology, members, reports)
+    return Survey(contacted, newest.hello, newest.topology, members, reports, bad_dcs)
+
+
+def _cut_off_dcs(
+    members: Sequence[NodeView], complaints: Mapping[str, Sequence[str]], guilty: set[str]
+) -> dict[str, set[str]]:
+    """Return the members of each data centre whose several nodes all seem guilty, but have good links to each other."""
+    by_dc = {node.dc: {other.name for other in members if other.dc == node.dc} for node in members}
+    return {
+        dc: names
+        for dc, names in by_dc.items()
+        if len(names) > 1 and names <= guilty and all(names.isdisjoint(complaints.get(name, ())) for name in names)
+    }
 
 
 def _authority(report: NodeReport) -> tuple[int, bool]:

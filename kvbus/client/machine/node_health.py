@@ -6,27 +6,33 @@
   counts as lost if both its ends are in the client's local data centres. A force-removed node is no longer listed
   as unreachable, but it stays isolated because it knows of fewer removals.
 - A local node is *blamed* if the local nodes' reports of probation point to it. The client then avoids the node even
-  if its own connection has not failed. No report names a force-removed node, so a node that knows of fewer removals
-  than another is blamed too.
+  if its own connection has not failed.
+- A local node is *slow* if the local nodes' reports of slowness point to it. Any node is also slow if the client's
+  pings to it have lagged for a second. The client sends such pings only while a request is late or a node lags.
+- A node is *outdated* if it knows of fewer removals than another. No report names a force-removed node.
 - A node *misses writes* if another node has lost its link to it. It learns of that node's writes only through repair.
   The report of a blamed node counts only if the other end confirms it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 
 from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
+from kvbus.core.diagnostics.round_trips import RoundTrips
 from kvbus.core.operations import AWAIT_LINKS
 from kvbus.core.probation import culprits
 from kvbus.wire.cbor import dumps
 
-PROBE_ID, AWAIT_LINKS_ID = b"probe", b"links"
+PROBE_ID, AWAIT_LINKS_ID, LAG_ID = b"probe", b"links", b"lag"
 SUSPECT_SECONDS = 1.0
 """A node is suspected if it has a request in flight and has sent nothing for this long."""
 _PROBE_BODY = dumps({"id": PROBE_ID, "op": "ping"})
+_LAG_BODY = dumps({"id": LAG_ID, "op": "ping"})
+_PINGS_PER_SECOND = 4
+"""The average rate of the pings that measure round trips, which does not grow with the cluster."""
 _CONFIRMATION_SECONDS = 0.25
 _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
@@ -40,6 +46,9 @@ class NodeHealth:
         is_direct: Whether the caller has chosen the nodes, in which case the client stays on an isolated node.
 
     Attributes:
+        dcs: The data centre of each address.
+        round_trips: The time that the nodes have taken to reply to a hello or a ping.
+        has_lagging_node: Whether :meth:`measure_lags` has work even if no request is late.
         isolated: The isolated nodes.
         due_at: :meth:`due_requests` returns nothing before this time.
         is_due: Whether a request should be sent even if the client is idle.
@@ -48,10 +57,19 @@ class NodeHealth:
 
     def __init__(self, links: NodeLinks, names: Callable[[], Mapping[str, str]], *, is_direct: bool) -> None:
         self._links, self._names, self._is_direct = links, names, is_direct
+        self.dcs: Mapping[str, str] = {}
+        self.round_trips = RoundTrips[str](self._dc_of)
+        self.has_lagging_node = self._are_pings_due = False
+        self._ping_at = -inf
+        # The nodes that are to blame for the links that are lost at present.
+        self._failing: list[str] = []
         self.isolated: list[str] = []
         self.due_at, self.is_due = inf, False
         self.confirming: list[str] = []
         self._confirmed_by = 0.0
+
+    def _dc_of(self, address: str) -> str | None:
+        return self.dcs.get(address)
 
     def subscribe(self, address: str, report: LinkReport, now: float) -> None:
         """Record a node's report, and ask the node to report the next change of its links."""
@@ -71,6 +89,33 @@ class NodeHealth:
         node = self._links.nodes[address]
         node.probe_at, node.has_timed_out = inf, False
         self.update()
+
+    def measure_lags(self, now: float) -> None:
+        """Note the nodes whose pings lag, and request the next pings. Call this only after reading all replies.
+
+        A reply that waits for an idle client arrives late too, so only an unanswered ping counts against a node.
+        """
+        nodes = self._links.nodes
+        for address, node in nodes.items():
+            if self.round_trips.lags(address, now - node.pinged_at):
+                node.lags_since = min(node.lags_since, now)
+                if not node.is_slow and now >= node.lags_since + SUSPECT_SECONDS:
+                    node.is_slow = True
+                    self.update()
+        self.has_lagging_node = any(node.lags_since < inf for node in nodes.values())
+        if now >= self._ping_at:
+            self._ping_at = now + len(nodes) / _PINGS_PER_SECOND
+            self.due_at, self.is_due, self._are_pings_due = now, True, True
+
+    def on_lag_reply(self, address: str, now: float) -> None:
+        """Process the reply to a ping of :meth:`measure_lags`."""
+        node = self._links.nodes[address]
+        if node.pinged_at < inf:
+            self.round_trips.record(address, now - node.pinged_at)
+            node.pinged_at = inf
+            if node.lags_since < inf and not self.round_trips.lags(address):
+                node.lags_since, node.is_slow = inf, False
+                self.update()
 
     def on_report(self, address: str, reply: Fields, now: float) -> None:
         """Process a reply to ``await_links``."""
@@ -92,6 +137,9 @@ class NodeHealth:
                 nodes[address].report, nodes[address].await_at = None, now + _REPEAT_SECONDS
                 self.due_at = min(self.due_at, now + _REPEAT_SECONDS)
         self.update()
+        for other, name in self._names().items():
+            if name in self._failing and other in nodes:
+                nodes[other].probation.failed_at = now
 
     def confirm_report(self, address: str, now: float) -> None:
         """Make new operations wait briefly for a node's current report, because the client has been idle.
@@ -127,12 +175,16 @@ class NodeHealth:
             if node.probe_at <= now:
                 node.probe_at = now + _REPEAT_SECONDS
                 requests.append((address, _PROBE_BODY))
+            if self._are_pings_due and node.pinged_at == inf and self._links.is_up(address):
+                node.pinged_at = now
+                requests.append((address, _LAG_BODY))
             if node.await_at <= now:
                 node.await_at, version = inf, node.report.version if node.report else 0
                 requests.append((address, dumps({"id": AWAIT_LINKS_ID, "op": AWAIT_LINKS, "version": version})))
                 if address in self.confirming:
                     requests.append((address, _PROBE_BODY))
             self.due_at = min(self.due_at, node.probe_at, node.await_at)
+        self._are_pings_due = False
         return requests
 
     def update(self) -> None:
@@ -158,19 +210,26 @@ class NodeHealth:
                 if len(theirs) < len(own)
             )
         ]
-        complaints = {
-            names[each]: [name for name in reports[each].probation if name in local]
-            for each in reports
-            if names.get(each) in local
-        }
-        removals = max((each.removals for each in reports.values()), default=0)
+
+        def blame(complaints: Callable[[str], Sequence[str]]) -> list[str]:
+            """Return the local nodes that the local nodes' complaints point to, by name."""
+            reporters = [] if self._is_direct else [each for each in reports if names.get(each) in local]
+            return culprits({names[each]: [name for name in complaints(each) if name in local] for each in reporters})
+
+        def addresses(chosen: Collection[str | None]) -> list[str]:
+            return [address for address, name in names.items() if name in chosen]
+
+        self._failing = blame(lost.__getitem__)
+        blamed = blame(lambda each: reports[each].probation)
+        slow = addresses(blame(lambda each: reports[each].slow))
+        removals = 0 if self._is_direct else max((each.removals for each in reports.values()), default=0)
         outdated = [names.get(address) for address, each in reports.items() if each.removals < removals]
-        guilty = () if self._is_direct else [*culprits(complaints), *outdated]
-        blamed = [address for address, name in names.items() if name in guilty]
         cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
-        unreached = {name for source, name in cuts if source not in guilty or (name, source) in cuts}
-        links.avoid_exactly(blamed, Reason.BLAMED)
-        links.avoid_exactly([address for address, name in names.items() if name in unreached], Reason.MISSES_WRITES)
+        unreached = {name for source, name in cuts if source not in (*blamed, *outdated) or (name, source) in cuts}
+        links.avoid_exactly(addresses(blamed), Reason.BLAMED)
+        links.avoid_exactly(addresses(unreached), Reason.MISSES_WRITES)
+        links.avoid_exactly([*slow, *(each for each, node in links.nodes.items() if node.is_slow)], Reason.SLOW)
+        links.avoid_exactly(addresses(outdated), Reason.OUTDATED)
         links.avoid_exactly(suspects, Reason.SUSPECTED)
         links.avoid_exactly(self.isolated, Reason.ISOLATED)
         links.avoid_exactly(hung, Reason.HUNG)

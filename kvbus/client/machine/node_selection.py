@@ -8,7 +8,7 @@ from enum import Enum, IntFlag, auto
 from math import inf
 from typing import NamedTuple
 
-from kvbus.core.probation import Probation
+from kvbus.core.probation import Probation, capped
 
 
 class LinkState(Enum):
@@ -23,21 +23,28 @@ class LinkState(Enum):
 class Reason(IntFlag):
     """The reasons to prefer other nodes, from the mildest to the worst. Each outweighs all milder ones together.
 
-    ``PROBATION`` follows a failure that this client has seen, and ``BLAMED`` a probation that the nodes report. Blame
-    weighs more, because it singles a node out, whereas one outage can put many healthy nodes on probation.
-    ``MISSES_WRITES`` counts only for watches. It means that another node cannot reach the node.
+    ``NO_QUORUM`` is the mildest, because it is rarely the fault of the node that replied. ``PROBATION`` follows a
+    failure that this client has seen. ``MISSES_WRITES`` counts only for watches. :mod:`.node_health` defines most of
+    the other reasons.
     """
 
     NONE = 0
+    NO_QUORUM = auto()
     PROBATION = auto()
     BLAMED = auto()
     MISSES_WRITES = auto()
+    SLOW = auto()
+    OUTDATED = auto()
     BACKOFF = auto()
     READ_ONLY = auto()
     SUSPECTED = auto()
     ISOLATED = auto()
     HUNG = auto()
     STOPPING = auto()
+
+
+_CAPPED = Reason.PROBATION | Reason.BLAMED | Reason.SLOW
+"""The reasons that apply to nodes that work. They count against at most half of the nodes."""
 
 
 class LinkReport(NamedTuple):
@@ -63,6 +70,9 @@ class NodeRecord:
         probe_at: The time of the next probe if the node is suspected, and otherwise inf.
         has_timed_out: Whether a request has timed out since the node's latest reply.
         await_at: The time of the next ``await_links``, or inf if one is in flight or the node has none.
+        pinged_at: The time of the ping in flight that measures the round trip, or inf.
+        lags_since: The time since which every such ping has lagged, or inf.
+        is_slow: Whether the pings have lagged for too long.
     """
 
     state: LinkState = LinkState.CONNECTING
@@ -74,6 +84,9 @@ class NodeRecord:
     probe_at: float = inf
     has_timed_out: bool = False
     await_at: float = inf
+    pinged_at: float = inf
+    lags_since: float = inf
+    is_slow: bool = False
     report: LinkReport | None = None
     probation: Probation = field(default_factory=Probation)
 
@@ -155,10 +168,10 @@ class NodeLinks:
         self.avoid(address, probation.until, Reason.PROBATION)
 
     def avoid_local(self, address: str, until: float) -> None:
-        """Avoid ``address`` until at least the given time. If it is local, avoid all local nodes."""
-        for each, node in self.nodes.items():
+        """Avoid a node that has found no quorum until the given time. If it is local, avoid all local nodes."""
+        for each in self.nodes:
             if each == address or {each, address} <= self.local:
-                self.avoid(each, max(until, node.avoided.get(Reason.BACKOFF, until)))
+                self.avoid(each, until, Reason.NO_QUORUM)
 
     def avoid_exactly(self, addresses: Sequence[str], reason: Reason) -> None:
         """Apply ``reason`` to ``addresses``, and withdraw it from all other nodes."""
@@ -174,15 +187,21 @@ class NodeLinks:
             reasons = {reason: until for reason, until in self.nodes[address].avoided.items() if until > now}
             self._ranks[address] = Reason(sum(reasons))
             self.review_at = min((self.review_at, *reasons.values()))
+        self._cap_avoidance(now)
         ranks = {address: rank & ~Reason.MISSES_WRITES for address, rank in self._ranks.items()}
         best = min(ranks.values(), default=Reason.NONE)
         self._best = {address: None for address, rank in ranks.items() if rank == best}
-        if Reason.PROBATION in best:
-            # An outage of the whole cluster puts every node on probation, which must not hide one that keeps failing.
-            failed_at = {address: self.nodes[address].probation.failed_at for address in self._best}
-            latest = max(failed_at.values())
-            self._best = {address: None for address, at in failed_at.items() if at < latest} or self._best
         self._usable = self._best if best < Reason.BACKOFF else {}
+
+    def _cap_avoidance(self, now: float) -> None:
+        """Withdraw the ``_CAPPED`` reasons from the nodes whose faults are the oldest, if too many nodes have them."""
+        suspects = {
+            address: (Reason.SLOW in rank, node.probation.failed_at, Reason.BLAMED in rank)
+            for address, node in self.nodes.items()
+            if (rank := self._ranks.get(address, Reason.NONE)) & _CAPPED or now < node.probation.until
+        }
+        avoided = capped(suspects, len(self._ranks))
+        self._ranks |= {address: rank & ~_CAPPED for address, rank in self._ranks.items() if address not in avoided}
 
     def rank(self, address: str | None, now: float, *, is_for_watch: bool = False) -> Reason:
         """Return the reasons against a node that is up. A lower value is better."""
@@ -192,7 +211,7 @@ class NodeLinks:
         return rank if is_for_watch else rank & ~Reason.MISSES_WRITES
 
     def is_usable(self, address: str, now: float) -> bool:
-        """Return whether ``address`` is up, has the best rank and is at most on probation."""
+        """Return whether ``address`` is up, has the best rank and is known to work."""
         if now >= self.review_at:
             self.review(now)
         return address in self._usable

@@ -39,7 +39,7 @@ from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import PING_BODY, PING_ID, Locality
-from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, LAG_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
@@ -58,6 +58,7 @@ from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.authorization import WITHDRAWN
+from kvbus.core.diagnostics.round_trips import LAG_SECONDS
 from kvbus.core.operations import AWAIT_LINKS, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import (
@@ -443,6 +444,8 @@ class ClientMachine:
             elif request_id == PING_ID:
                 self._locality.record_reply(address, now)
                 self._apply_locality()
+            elif request_id == LAG_ID and self.links.is_up(address):
+                self._health.on_lag_reply(address, now)
             elif request_id == PROBE_ID:
                 self._health.confirming = [each for each in self._health.confirming if each != address]
             elif not self._direct_gets.on_reply(address, reply, now):
@@ -544,7 +547,7 @@ class ClientMachine:
                 operation.settle(timeout(operation, request.address))
                 self._shed_queue(operation, request.sent_at, now)
             self._waiting += self._key_orders.ended(request.frame.operations)
-        if self._in_flight and self._has_choice:
+        if (self._in_flight and self._has_choice) or self._health.has_lagging_node:
             self._leave_silent_nodes(now)
         if latest := self._latest_increments:
             self._latest_increments = {name: number for name, number in latest.items() if number in self._in_flight}
@@ -677,9 +680,13 @@ class ClientMachine:
         health, quiet_since = self._health, now - SUSPECT_SECONDS
         late_leaders: dict[str, None] = {}
         silent: dict[str, None] = {}
+        may_lag = health.has_lagging_node
         for request in self._in_flight.values():
-            if request.sent_at > now - SILENCE_SECONDS:
+            if request.sent_at > now - LAG_SECONDS:
                 break
+            may_lag = may_lag or request.frame.operations[0].kind != "watch"
+            if request.sent_at > now - SILENCE_SECONDS:
+                continue
             if request.raft_group is not None and self._leader_hints.names(request.raft_group, request.address):
                 late_leaders[request.address] = None
             # A watch's long poll is silent by design, so it counts only if the node is suspected already.
@@ -687,6 +694,8 @@ class ClientMachine:
                 node.probe_at < inf or not (self._direct or _is_pinned(request.frame.operations[0]))
             ):
                 silent[request.address] = None
+        if may_lag and not self._direct:
+            health.measure_lags(now)
         for address in late_leaders:
             self._leader_hints.forget(address)
         for address in silent:
@@ -755,6 +764,7 @@ class ClientMachine:
             if reply.get(AWAIT_LINKS) is True and self._has_choice:
                 self._health.subscribe(address, LinkReport(), now)
             self._locality.record_round_trip(address, now - sent_at)
+            self._health.round_trips.record(address, now - sent_at)
             self._apply_locality()
             self._health.update()
 
@@ -774,6 +784,7 @@ class ClientMachine:
 
     def _lost(self, address: str, now: float) -> None:
         self._handshakes.lost(address)
+        self._health.round_trips.forget(address)
         self._health.update()
         self._direct_gets.lost(address, now)
         self._leader_hints.forget(address)
@@ -810,6 +821,7 @@ class ClientMachine:
             self._flush_threshold = self._frame_keys * len(table.groups)
             self._refuse(self._handshakes.apply_topology(table))
             self._locality.set_data_centres(table.dcs)
+            self._health.dcs = table.dcs
             self._apply_locality()
             self._choose_coordinators(table)
             self._leader_hints.apply_topology(table)

@@ -74,7 +74,7 @@ _REUSE_SECONDS = 1.0
 _HOLD_SECONDS = 1.0
 _LEAVE_SECONDS = 0.5
 """Feeds leave a node that has delayed changes for this long. A node that is only reconnecting keeps them."""
-_DELAYS_CHANGES = Reason.MISSES_WRITES
+_DELAYS_CHANGES = Reason.MISSES_WRITES | Reason.SLOW
 _WARN_SECONDS = 10.0
 _CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
 _PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported, WrongType)
@@ -183,7 +183,7 @@ class Watches:
         self._requested_at = self._described_at = -inf
         self._outstanding = 0
         self._relay_after: float | None = None
-        # The nodes that would delay changes, and when the feeds next try to leave them.
+        # Why each connected node would delay changes, and when the feeds next try to leave such nodes.
         self._delaying: dict[str, Reason] = {}
         self._leave_at = inf
         self._holding: list[Watch] = []
@@ -270,7 +270,7 @@ class Watches:
     def _leave_delaying_nodes(self) -> None:
         """Move the feeds away from the nodes that would delay changes, unless no node is better."""
         ranks = self._transport.watch_ranks(self._now)
-        delaying = {name: reasons for name, rank in ranks.items() if (reasons := rank & _DELAYS_CHANGES)}
+        delaying = {name: rank & _DELAYS_CHANGES for name, rank in ranks.items()}
         if delaying != self._delaying:
             self._delaying, self._leave_at = delaying, self._now + _LEAVE_SECONDS
         if self._now < self._leave_at:
@@ -365,7 +365,7 @@ class Watches:
         running.plan_at = None
         for source in sources:
             name = source.member.name
-            if name in self._delaying:
+            if self._delaying.get(name):
                 # Try again when a better node is no longer avoided.
                 self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != name)])
             address = connected.get(name) or connected[relays[0]]

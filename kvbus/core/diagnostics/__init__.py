@@ -1,1 +1,1 @@
-"""The records from which an operator finds slow requests and hot keys."""
+"""The records that reveal slow requests, slow nodes and hot keys."""

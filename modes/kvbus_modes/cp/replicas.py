@@ -22,7 +22,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Impairment
 from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import Effects, Tick, next_period
-from kvbus.core.types import Lsn, NodeIndex, NodeMask
+from kvbus.core.types import Lsn, NodeIndex
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.mode import ModeContext
 from kvbus.ports.raft_log import archive_of
@@ -157,7 +157,7 @@ class Replicas:
             move_epoch=move_epoch,
             delays=self._links.delays,
             connected=self._links.reachable,
-            avoided=self._avoided_leaders,
+            rank=self._rank_as_leader,
             reserved_votes=self._context.reserved_votes,
         )
         if self.engine.applied_lsn > self.engine.durable_lsn:
@@ -172,9 +172,11 @@ class Replicas:
             self.snapshots.recover(group_id)
         return group
 
-    def _avoided_leaders(self) -> NodeMask:
-        """Return the peers that this node would depose. A full node deposes none, because it is a worse leader."""
-        return 0 if self.full_disks.reserve.is_full else self._links.unreliable()
+    def _rank_as_leader(self, member: NodeIndex) -> int:
+        """Return the impairments for which this node would depose ``member``. A full node is the worse leader."""
+        if not self._links.unreliable() >> member & 1 or self.full_disks.reserve.is_full:
+            return 0
+        return self._links.rank(member, self._polled_at) & (Impairment.SLOW | Impairment.PROBATION)
 
     def _open_log(self, group_id: int, move_epoch: int = 0) -> GroupLog:
         return GroupLog(self._log, group_id, self._incarnation, move_epoch, self._context.reserved_votes)

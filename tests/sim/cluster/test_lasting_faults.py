@@ -309,7 +309,7 @@ def test_witness_relays_between_data_centres_whose_link_has_failed_recently():
 def test_probation_lasts_while_a_member_occasionally_responds_late():
     world = cluster()
     node = world.processes["n1"].node
-    for seconds in (3, *[1.3] * 6):
+    for seconds in (3, *[1.3] * 8):
         world.hang("n3")
         world.timeline.run(seconds)
         world.resume("n3")
@@ -320,9 +320,9 @@ def test_probation_lasts_while_a_member_occasionally_responds_late():
     assert not node.links.marked[Impairment.PROBATION]
 
 
-def test_member_that_has_failed_once_is_preferred_to_one_that_keeps_failing():
+def test_node_avoids_only_the_peer_that_has_failed_last_if_both_are_on_probation():
     world = cluster()
-    for name in ("n2", "n2", "n2", "n3"):
+    for name in ("n3", "n2"):
         world.kill(name)
         world.start(name)
         world.timeline.run(2)

@@ -2,14 +2,13 @@
 
 import pytest
 
-from kvbus.cli.connection import node_views
 from kvbus.cli.status.findings import findings, member_state, restart_warnings
-from kvbus.cli.status.survey import NodeReport, combine_reports
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Impairment
+from kvbus.core.probation import FIRST_SECONDS
 from kvbus.sim.network import BadLine
 from tests.machine_steps import put
-from tests.sim.node_requests import ask
+from tests.sim.surveys import led_by, survey_of
 from tests.sim.worlds import settled_world
 
 WAYS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")]
@@ -18,19 +17,6 @@ WAYS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")]
 def cluster(mode="cp"):
     keyspaces = {"default": Keyspace(name="default", mode=mode)}
     return settled_world(3, seed=1, partitions=8, raft_groups=8, keyspaces=keyspaces, run_seconds=3)
-
-
-def led_by(world, name):
-    return world.processes[name].node.modes["cp"].status()["leaders"]
-
-
-def survey_of(world):
-    reports = {}
-    for name in world.names:
-        topology = ask(world, name, "topology")
-        hello, stats = ask(world, name, "hello", v=1), ask(world, name, "stats")["stats"]
-        reports[name] = NodeReport(hello, topology, stats, node_views(topology, name))
-    return combine_reports("n2", reports["n2"], reports)
 
 
 def states(world):
@@ -64,7 +50,7 @@ def test_flapping_member_is_named_and_avoided_until_it_has_worked_for_a_while(fa
     assert states(world) == ["flapping", "up", "up"]
     assert [each.name for each in findings(survey_of(world)) if each.about == "member"] == ["n1"]
     assert (led_by(world, "n1"), clients_of_n1(world)) == (0, 0)
-    world.timeline.run(50)
+    world.timeline.run(4 * FIRST_SECONDS - 10)
     assert states(world) == ["up"] * 3
     assert (led_by(world, "n1"), clients_of_n1(world)) == (share, 9)
 

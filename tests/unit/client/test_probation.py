@@ -15,8 +15,8 @@ def receiver(machine, key, now=0.0):
     return send.address
 
 
-def reconnect(machine, address):
-    machine.link_changed(address, LinkState.DOWN, 0.0)
+def reconnect(machine, address, now=0.0):
+    machine.link_changed(address, LinkState.DOWN, now)
     up(machine, address)
 
 
@@ -27,10 +27,10 @@ def test_client_returns_to_a_lost_node_after_a_time_that_doubles():
     assert [receiver(machine, b"%d" % now, now) for now in (0, 2 * FIRST_SECONDS - 1, 2 * FIRST_SECONDS)] == [B, B, A]
 
 
-def test_usual_order_applies_if_all_nodes_are_on_probation():
+def test_probation_counts_against_at_most_half_of_the_nodes():
     machine = direct(A, B)
     reconnect(machine, A)
-    reconnect(machine, B)
+    reconnect(machine, B, 1.0)
     assert receiver(machine, b"k") == A
     assert machine.links.is_usable(A, 0.0)
 

@@ -61,7 +61,7 @@ def test_node_misses_the_writes_of_a_blamed_node_only_if_both_report_the_cut(is_
     assert (Reason.MISSES_WRITES in links.rank("b", 0.0, is_for_watch=True)) == is_confirmed
 
 
-def test_node_that_has_missed_a_removal_is_blamed_for_its_lost_link():
+def test_lost_link_of_a_node_that_has_missed_a_removal_counts_only_against_that_node():
     links = links_with({"a": LinkReport(removals=1), "b": LinkReport(unreachable=["a"])})
     assert links.rank("a", 0.0, is_for_watch=True) == Reason.NONE
-    assert links.rank("b", 0.0, is_for_watch=True) == Reason.BLAMED
+    assert links.rank("b", 0.0, is_for_watch=True) == Reason.OUTDATED

@@ -16,14 +16,14 @@ def outage(probation, at, seconds=3.0):
 
 def test_probation_doubles_with_each_outage_up_to_four_minutes():
     probation = Probation()
-    assert [outage(probation, 8.0 * number) for number in range(7)] == [15, 30, 60, 120, 240, 240, 240]
+    assert [outage(probation, 8.0 * number) for number in range(6)] == [40, 80, 160, 240, 240, 240]
 
 
 def test_long_outage_does_not_use_up_the_probation():
-    assert outage(Probation(), 0.0, seconds=3600.0) == 15
+    assert outage(Probation(), 0.0, seconds=3600.0) == 40
 
 
-@pytest.mark.parametrize(("worked_seconds", "expected"), [(299, 120), (301, 60), (601, 30), (86_400, 15)])
+@pytest.mark.parametrize(("worked_seconds", "expected"), [(299, 240), (301, 160), (601, 80), (86_400, 40)])
 def test_failures_are_forgotten_while_the_member_works(worked_seconds, expected):
     probation = Probation()
     for number in range(3):
@@ -38,7 +38,9 @@ def test_failures_are_forgotten_while_the_member_works(worked_seconds, expected)
     [
         pytest.param({"a": ["b", "c"], "b": ["a"], "c": ["a"]}, ["a"], id="flapping link"),
         pytest.param({"a": ["b", "c"], "b": ["a"], "c": []}, ["a"], id="an observer has restarted"),
-        pytest.param({"a": [], "b": ["a"], "c": []}, ["a"], id="one observer of a crash"),
+        pytest.param({"a": [], "b": ["a"], "c": []}, [], id="one complaint"),
+        pytest.param({"a": ["b", "c"], "b": [], "c": []}, [], id="only its own complaints"),
+        pytest.param({"a": [], "b": ["a"]}, ["a"], id="two members"),
         pytest.param({"a": ["b"], "b": ["a"], "c": []}, [], id="one link"),
         pytest.param({"a": ["b", "c"], "b": ["a", "c"], "c": ["a", "b"]}, [], id="the whole network"),
     ],

@@ -13,7 +13,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.features import RACK_LEADERS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import AVOIDS_SOME, REACHES_ALL, REACHES_SOME
+from kvbus_modes.cp.frames import AVOIDS_ONLY_CRASHED, AVOIDS_SOME, REACHES_ALL, REACHES_SOME
 from kvbus_modes.cp.raft.wanted_leader import Choice, Owner, Reach, wanted_leader
 
 _STABLE_SECONDS = 2.0
@@ -29,13 +29,17 @@ _REPEAT_RETURN_SECONDS = 60.0
 def reach_flags(topology: Topology, links: Links) -> int:
     """Return the flags of HEARTBEAT_ANSWERS that report how well this node reaches the members."""
     flags = REACHES_SOME if topology.member_mask & ~links.reachable() else REACHES_ALL
-    return flags | AVOIDS_SOME if links.unreliable() else flags
+    if avoided := links.unreliable():
+        flags |= AVOIDS_SOME if avoided & ~links.crashed else AVOIDS_SOME | AVOIDS_ONLY_CRASHED
+    return flags
 
 
 def _reach_of(flags: int) -> Reach | None:
-    if flags & REACHES_ALL:
-        return Reach.BAD_LINK if flags & AVOIDS_SOME else Reach.GOOD
-    return Reach.BROKEN_LINK if flags & REACHES_SOME else None
+    if not flags & REACHES_ALL:
+        return Reach.BROKEN_LINK if flags & REACHES_SOME else None
+    if flags & AVOIDS_SOME:
+        return Reach.CRASHED_PEER if flags & AVOIDS_ONLY_CRASHED else Reach.BAD_LINK
+    return Reach.GOOD
 
 
 class LeaderTransfer:
@@ -111,7 +115,7 @@ class LeaderTransfer:
             )
             for node in nodes
         ]
-        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable())
+        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable() & ~links.crashed)
         reach = _reach_of(reach_flags(topology, links)) or Reach.GOOD
         return wanted_leader(self._me, reach, owners, has_bad_voter=bad_voters != 0)
 

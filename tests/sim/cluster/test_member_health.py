@@ -1,0 +1,190 @@
+"""Slow and failing members are avoided and named, and healthy members are not, however uneven their load is."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from kvbus.cli.status.findings import findings, member_state
+from kvbus.client.api.options import default_params
+from kvbus.config.data_centres import Sites
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ClientError
+from kvbus.ports.mode import Limits
+from kvbus.sim.cpu import TICK_COST
+from kvbus.sim.network import BadLine
+from kvbus.torture.workloads.script import ScriptOperation
+from tests.sim.surveys import led_by, survey_of
+from tests.sim.worlds import settled_world
+
+CLIENTS = -2
+"""The network endpoint whose links the clients share."""
+
+
+class Traffic:
+    """A cluster in which three routing clients each send ``rate`` puts per second."""
+
+    def __init__(self, mode="ap", nodes=3, *, rate=3.0, keys=10_000, n=3, **options):
+        keyspaces = {"default": Keyspace(name="default", mode=mode, n=n)}
+        self.world = settled_world(
+            nodes, seed=1, partitions=8, raft_groups=4, keyspaces=keyspaces, run_seconds=4, **options
+        )
+        self.run, self.rate, self._keys, self._rng = self.world.timeline.run, rate, keys, Random(1)
+        self.receivers, self.seconds, self.errors = Counter(), [], []
+        self.shells = [self.world.open_shell(routing="topology") for _ in range(3)]
+        for shell in self.shells:
+            self.world.network.colocate(shell.end, CLIENTS)
+            shell.on_request = lambda address, body: self.receivers.update([address[6:]] * (b"key/" in body))
+            self._put(shell)
+        self.run(1)
+
+    def _put(self, shell):
+        timeline, key = self.world.timeline, b"key/%d" % self._rng.randrange(self._keys)
+        start, operation = timeline.now, ScriptOperation("put", default_params("default", 5000), key, b"v" * 100)
+        seconds, errors = self.seconds, self.errors
+        operation.resume = lambda outcome: (
+            errors.append(outcome) if isinstance(outcome, ClientError) else seconds.append(timeline.now - start)
+        )
+        shell.submit(operation)
+        timeline.at(start + self._rng.uniform(0.5, 1.5) / self.rate, lambda: self._put(shell))
+
+    def ways(self, name, *, peers=True, clients=True):
+        me = self.world.processes[name].index
+        ends = [each.index for each in self.world.processes.values() if peers and each.index != me] + [
+            CLIENTS
+        ] * clients
+        return [way for end in ends for way in ((me, end), (end, me))]
+
+    def cut(self, ways, seconds):
+        self.world.network.cut(ways)
+        self.run(seconds)
+        self.world.network.mend(ways)
+
+    def forget_calls(self):
+        self.receivers, self.seconds, self.errors = Counter(), [], []
+
+    def assert_prompt(self, seconds=3):
+        """Check the calls that begin from now on."""
+        self.forget_calls()
+        self.run(seconds)
+        assert not self.errors
+        assert len(self.seconds) > 2 * self.rate * seconds
+        assert max(self.seconds) < 0.1
+
+    def named(self):
+        return [each.message.partition(":")[0] for each in findings(survey_of(self.world)) if each.about != "copies"]
+
+    def accused(self, seconds):
+        """Return each member that any node calls slow or puts on probation during the next ``seconds``."""
+        found = set()
+        for _ in range(2 * seconds):
+            self.run(0.5)
+            for process in self.world.processes.values():
+                for mask in process.node.outages.conditions(process.clock.read()[0]).values():
+                    found.update(self.world.topology.names(mask))
+        return found
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_member_with_a_mild_delay_is_named_and_loses_its_requests_and_groups(mode):
+    traffic = Traffic(mode)
+    traffic.world.network.rule(traffic.ways("n1"), BadLine(delay=0.1))
+    traffic.run(6)
+    traffic.assert_prompt()
+    assert traffic.named() == ["n1 is slow"]
+    assert mode == "ap" or not led_by(traffic.world, "n1")
+
+
+def test_member_that_is_alone_in_its_data_centre_is_compared_with_its_own_past():
+    traffic = Traffic(sites=Sites.read("east=1,west=1,south=1"))
+    traffic.world.network.rule(traffic.ways("n1", clients=False), BadLine(delay=0.2))
+    traffic.run(6)
+    assert traffic.named() == ["n1 is slow"]
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_member_that_runs_for_100_ms_of_each_second_is_avoided(mode):
+    traffic = Traffic(mode)
+    world = traffic.world
+    for second in range(20):
+        world.timeline.at(world.timeline.now + second, lambda: world.hang("n1"))
+        world.timeline.at(world.timeline.now + second + 0.9, lambda: world.resume("n1"))
+    traffic.run(6)
+    traffic.assert_prompt()
+    assert traffic.named() == ["n1 is slow"]
+
+
+def test_clients_leave_a_node_while_only_their_link_to_it_is_slow():
+    traffic = Traffic("cp")
+    traffic.world.network.rule(traffic.ways("n1", peers=False), BadLine(delay=0.6))
+    traffic.run(5)
+    traffic.assert_prompt()
+    traffic.world.heal()
+    traffic.run(5)
+    assert traffic.receivers["n1"]
+
+
+def test_followers_depose_a_leader_whose_links_are_saturated():
+    traffic = Traffic("cp")
+    traffic.world.network.limit_bandwidth(traffic.ways("n1", clients=False), 500)
+    traffic.run(7)
+    traffic.assert_prompt()
+
+
+def test_second_outage_after_half_a_minute_fails_no_call():
+    traffic = Traffic("cp", rate=2.0)
+    traffic.cut(traffic.ways("n1"), 3)
+    traffic.run(30)
+    traffic.world.network.cut(traffic.ways("n1"))
+    traffic.assert_prompt(6)
+
+
+def test_clients_do_not_crowd_on_the_only_node_that_has_not_failed():
+    traffic = Traffic("cp")
+    traffic.cut(traffic.ways("n2") + traffic.ways("n3"), 2.5)
+    traffic.run(5)
+    traffic.assert_prompt()
+    now = traffic.world.timeline.now
+    for shell in traffic.shells:
+        assert sum(shell.machine.links.is_usable(f"sim://{name}", now) for name in traffic.world.names) == 2
+
+
+def test_crashes_are_blamed_on_the_crashed_members_and_not_on_their_only_observer():
+    traffic = Traffic(rate=0.1)
+    for name in ["n2", "n3"] * 3:
+        traffic.world.kill(name)
+        traffic.run(1)
+        traffic.world.start(name)
+        traffic.run(2)
+    assert traffic.named() == ["n2 is flapping", "n3 is flapping"]
+    survey = survey_of(traffic.world)
+    assert all(member_state(node, survey.reports[node.name]).is_up for node in survey.members)
+
+
+def test_outages_between_data_centres_are_blamed_on_no_member():
+    traffic = Traffic(nodes=5, rate=0.1, n=4, sites=Sites.read("east=2,west=2,north=witness"))
+    for _ in range(3):
+        traffic.world.partition("n1,n2,n5 | n3,n4")
+        traffic.run(3)
+        traffic.world.heal()
+        traffic.run(3)
+    assert traffic.named() == ["the links to data centre west are flapping; check the network between the sites"]
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+@pytest.mark.parametrize("load", ["overload", "hot key", "double weight"])
+def test_busy_members_are_not_called_slow(load, mode):
+    nodes, keys = 3 if load == "overload" else 5, 1 if load == "hot key" else 10_000
+    # The model's CPU is a hundred times slower than a real one, so batches are scaled down as its ticks are.
+    traffic = Traffic(mode, nodes, keys=keys, slow_cpus=True, limits=Limits(batch_keys=TICK_COST))
+    if load == "double weight":
+        traffic.world.change_members("admin.weigh", {"name": "n1", "weight": 2.0})
+    # A node of the slow model serves about 100 puts per second.
+    traffic.rate = 250.0
+    assert traffic.accused(6) == set()
+    assert traffic.errors or max(traffic.seconds) > 0.5, "the cluster is saturated"
+
+
+def test_remote_members_are_not_called_slow():
+    traffic = Traffic("cp", 5, n=4, sites=Sites.read("east=2,west=2,north=witness"))
+    assert traffic.accused(10) == set()
