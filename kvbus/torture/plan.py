@@ -34,6 +34,7 @@ RECURRING_FAULTS = (
     "flapping_link", "flapping_peer_link", "flapping_client_link", "packet_loss", "wrong_mtu", "crash_loop",
     "recurring_hang",
 )  # fmt: skip
+SUBTLE_FAULTS = ("mild_delay", "starved_cpu", "slow_client_link", "rare_outages")
 REMEDIES = ("replace", "force_remove")
 BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
@@ -305,7 +306,11 @@ def _validate(plan: Plan) -> None:
             if not set(value.split(",") if name == "node" and fault.kind in REMOVALS else [value]) <= set(names):
                 raise ConfigError(f"{location}: no node {params[name]!r}; there are: {', '.join(names)}")
         choices = {"mode": ("ap", "cp"), "r": LEVELS, "w": LEVELS, "step": SWITCH_STEPS, "event": SWITCH_EVENTS}
-        choices |= {"how": PERMANENT_FAULTS + RECURRING_FAULTS, "remedy": REMEDIES, "peers": ROLLBACK_PEERS}
+        choices |= {
+            "how": PERMANENT_FAULTS + RECURRING_FAULTS + SUBTLE_FAULTS,
+            "remedy": REMEDIES,
+            "peers": ROLLBACK_PEERS,
+        }
         for name, known in choices.items():
             if name in params and params[name] not in known:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")

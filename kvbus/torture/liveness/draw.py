@@ -13,6 +13,7 @@ from kvbus.torture.plan import (
     PERMANENT_FAULTS,
     RECURRING_FAULTS,
     REMEDIES,
+    SUBTLE_FAULTS,
     SWITCH_STEPS,
     Fault,
     Plan,
@@ -23,9 +24,10 @@ GRACE_SECONDS = 5.0
 """The time after a plan's last fault in which requests may fail."""
 _RECURRING_GRACE_SECONDS = 15.0
 """The same time for a fault that comes and goes, which must strike once before it can be remembered."""
-_CHECKED_SHARE, _RECURRING_CHECKED_SHARE = 0.4, 1.0
-"""The share of a campaign's ``seconds`` for which the requests are checked. It outlasts a first probation if the
+_CHECKED_SHARE, _RECURRING_CHECKED_SHARE, _RARE_CHECKED_SHARE = 0.4, 1.0, 1.25
+"""The share of a campaign's ``seconds`` for which the requests are checked. It includes a further outage if the
 fault recurs."""
+_SUBTLE_SHARE = 0.2
 _SETUP_AT, _OPERATION_AT = 2.5, 5.0
 _RESTART_SECONDS = 6.0
 _CLUSTERS = (
@@ -70,24 +72,29 @@ def draw_liveness_plan(seed: int, seconds: float = 20.0) -> Plan:
     variant, others = Random(f"liveness variant {seed}"), [name for name in members if name != victim]
     if is_recurring := variant.random() < 0.3:
         failure["how"] = variant.choice(RECURRING_FAULTS)
+    if (subtle := Random(f"liveness subtle plan {seed}")).random() < _SUBTLE_SHARE:
+        failure["how"], is_recurring = subtle.choice(SUBTLE_FAULTS), False
+    if is_rare := failure["how"] == "rare_outages":
+        # The grace period must include an outage, so no other fault may follow the first one.
+        at = max([at, *(each.at for each in faults)])
     if failure["how"] == "wrong_mtu" or (variant.random() < 0.3 and failure["how"] != "narrow_link"):
         faults.append(Fault(0.0, "set_value_size", {"bytes": variant.choice((2000, 6000))}))
     faults.append(Fault(rounded(at), "fail_permanently", failure))
-    if rng.random() < 0.15:
+    if rng.random() < 0.15 and not is_rare:
         at = rounded(max(each.at for each in faults) + 2.0)
         for name in rng.sample(others, rng.choice((1, len(others)))):
             faults += [Fault(at, "lose_power", {"node": name}), Fault(at, "start", {"node": name})]
-    elif variant.random() < 0.2:
+    elif variant.random() < 0.2 and not is_rare:
         at, restarted = rounded(max(each.at for each in faults) + GRACE_SECONDS), {"node": variant.choice(others)}
         faults += [Fault(at, "stop", restarted), Fault(rounded(at + _RESTART_SECONDS), "start", restarted)]
     plan = replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
-    share = _RECURRING_CHECKED_SHARE if is_recurring else _CHECKED_SHARE
+    share = _RARE_CHECKED_SHARE if is_rare else _RECURRING_CHECKED_SHARE if is_recurring else _CHECKED_SHARE
     return replace(plan, seconds=rounded(checks_begin_at(plan) + seconds * share))
 
 
 def checks_begin_at(plan: Plan) -> float:
     """Return the time from which the requests of a plan must succeed."""
-    is_recurring = any(fault.params.get("how") in RECURRING_FAULTS for fault in plan.faults)
+    is_recurring = any(fault.params.get("how") in (*RECURRING_FAULTS, "rare_outages") for fault in plan.faults)
     return max([0.0, *(fault.at for fault in plan.faults)]) + (
         _RECURRING_GRACE_SECONDS if is_recurring else GRACE_SECONDS
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 
@@ -16,18 +16,11 @@ _MTU_BYTES = 1400
 
 
 class VictimFault:
-    """The fault that a plan's ``fail_permanently`` names.
-
-    Attributes:
-        delay_seconds: The delay that the fault adds to each direction of the victim's links.
-        peers: The nodes whose links to the victim a network fault affects.
-    """
+    """The fault that a plan's ``fail_permanently`` names."""
 
     def __init__(self, plan: Plan, world: World, operator: Operator, rng: Random) -> None:
         self._plan, self._world, self._operator, self._rng = plan, world, operator, rng
         self.how = next((str(fault.params["how"]) for fault in plan.faults if "how" in fault.params), "")
-        self.delay_seconds = 0.0
-        self.peers: list[int] = []
         self._has_ended = False
 
     def inject(self, victim: str, members: list[str]) -> None:
@@ -39,7 +32,6 @@ class VictimFault:
         else:
             # The fault also affects the links to the nodes that join later.
             peers = [peer for peer in range(2 * len(self._plan.names())) if peer != me]
-        self.peers = peers
         outbound: list[Direction] = [(me, peer) for peer in peers]
         inbound: list[Direction] = [(peer, me) for peer in peers]
         peer_links, client_links = outbound + inbound, [(me, CLIENTS_END), (CLIENTS_END, me)]
@@ -69,8 +61,17 @@ class VictimFault:
         elif how == "one_way":
             network.cut(rng.choice((outbound, inbound)))
         elif how == "slow_link":
-            self.delay_seconds = rng.choice((0.2, 0.4, 0.6))
-            network.rule(peer_links, BadLine(delay=self.delay_seconds))
+            network.rule(peer_links, BadLine(delay=rng.choice((0.2, 0.4, 0.6))))
+        elif how == "mild_delay":
+            network.rule(peer_links + client_links, BadLine(delay=rng.choice((0.03, 0.08, 0.15, 0.2))))
+        elif how == "slow_client_link":
+            network.rule(client_links, BadLine(delay=rng.choice((0.2, 0.6))))
+        elif how == "starved_cpu":
+            self._cycle([(partial(apply, "hang"), 0.9), (partial(apply, "resume"), 0.1)])
+        elif how == "rare_outages":
+            cut, mend = (partial(action, peer_links + client_links) for action in (network.cut, network.mend))
+            # The members that have just been started must connect before they can see the first outage.
+            self._cycle([(mend, 2.0), (cut, rng.uniform(3, 4)), (mend, rng.uniform(24, 28))])
         elif how == "narrow_link":
             network.limit_bandwidth(peer_links, rng.choice((500, 5000)))
         elif how == "slow_disk":
@@ -90,12 +91,16 @@ class VictimFault:
 
     def _repeat(self, fail: Callable[[], object], recover: Callable[[], object]) -> None:
         """Alternate between outages that outlast the heartbeats and phases in which the victim works."""
-        timeline, phases = self._world.timeline, [(fail, self._rng.uniform(3, 4)), (recover, self._rng.uniform(2, 6))]
+        self._cycle([(fail, self._rng.uniform(3, 4)), (recover, self._rng.uniform(2, 6))])
+
+    def _cycle(self, phases: Sequence[tuple[Callable[[], object], float]]) -> None:
+        """Repeat phases until :meth:`end`. Each has an action that begins it, and a duration in seconds."""
+        timeline = self._world.timeline
 
         def begin(index: int) -> None:
             if not self._has_ended:
                 action, seconds = phases[index]
                 action()
-                timeline.at(timeline.now + seconds, partial(begin, 1 - index))
+                timeline.at(timeline.now + seconds, partial(begin, (index + 1) % len(phases)))
 
         begin(0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -20,8 +21,8 @@ from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks import invariants
 from kvbus.torture.liveness.clients import PREFIX, Attempt, Clients
 from kvbus.torture.liveness.draw import GRACE_SECONDS, checks_begin_at
+from kvbus.torture.liveness.exceptions import Exceptions
 from kvbus.torture.liveness.faults import VictimFault
-from kvbus.torture.liveness.limits import KnownLimits
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus.torture.swarm.operator import Operator
@@ -40,12 +41,14 @@ class LivenessScenario:
         self._rng = Random(f"liveness run {plan.seed}")
         self._clients = Clients(plan, world, self._healthy)
         self._operator = Operator(plan, world, self._clients.start)
-        self._limits = KnownLimits(world, self._operator.losses, self._clients.written_at)
+        self._exceptions = Exceptions(world, self._operator.losses, self._clients.written_at)
         self._failure = next((fault.params for fault in plan.faults if fault.kind == "fail_permanently"), None)
         self._fault = VictimFault(plan, world, self._operator, self._rng)
         # The victim, and all members at the time of its failure.
         self._victim, self._members = "", list[str]()
         self._verdicts: list[Verdict] = []
+        # The number of attempts that were allowed to fail, by checker and exception.
+        self._excused = Counter[tuple[str, str]]()
 
     def history(self) -> History:
         """Return the puts and the final reads. Each keyspace is recorded as the set of its keys."""
@@ -71,15 +74,15 @@ class LivenessScenario:
             timeline.at(fault.at, partial(actions.get(fault.kind, self._operator.apply), fault))
         timeline.run(checks_begin_at(plan))
         if self._failure is not None:
-            attempts, is_second_loss = self._observe_service(), self._limits.is_second_loss()
+            attempts, is_second_loss = self._observe_service(), self._exceptions.is_second_loss()
             problem = self._apply_remedy(str(self._failure["remedy"]))
             self._report("remedy", 1, [problem] if problem else [])
             if not problem:
                 if self._victim not in self._world.members():
                     # The victim may still be running, and must not attract the clients again.
                     timeline.run(_PROMPT_SECONDS)
-                    if self._limits.blocked_at < inf:
-                        timeline.run(max(0.0, self._limits.blocked_at + GRACE_SECONDS - timeline.now))
+                    if self._exceptions.blocked_at < inf:
+                        timeline.run(max(0.0, self._exceptions.blocked_at + GRACE_SECONDS - timeline.now))
                     attempts += self._clients.resume(2 * _PROMPT_SECONDS)
                     self._fault.end()
                     self._world.kill(self._victim)
@@ -107,7 +110,7 @@ class LivenessScenario:
             injector.repair_machine(name)
             injector.apply(Fault(0.0, "start", {"node": name}))
         self._victim = str(self._failure["node"]) if self._failure["node"] in members else members[-1]
-        self._limits.record_failure(self._victim, self._fault)
+        self._exceptions.record_failure(self._victim, self._fault.how)
         world.log_event(self._victim, f"fails permanently: {self._fault.how}")
         self._fault.inject(self._victim, members)
 
@@ -128,7 +131,7 @@ class LivenessScenario:
 
         def finish(result: dict[str, KeyspaceBackup] | ClientError) -> None:
             if isinstance(result, ClientError):
-                if self._limits.overlaps_switch(start):
+                if self._exceptions.overlaps_switch(start):
                     self._back_up(keyspaces, results)
                     return
                 error = str(result)
@@ -141,34 +144,36 @@ class LivenessScenario:
                 self._back_up(keyspaces[:-1], results)
 
         options = BackupOptions(
-            run_id=self._rng.randbytes(8), keyspaces=[keyspace], each_group=self._limits.has_slow_leader()
+            run_id=self._rng.randbytes(8), keyspaces=[keyspace], each_group=self._exceptions.has_unnoticed_delay()
         )
         driver.run(Backup(options, lambda done, total: None).run(), finish)
 
     def _observe_service(self) -> list[Attempt]:
         """Check the readiness until the workload ends, and return the attempts that must have succeeded meanwhile."""
-        timeline, clients, limits, start = self._timeline, self._clients, self._limits, self._timeline.now
+        timeline, clients, exceptions, start = self._timeline, self._clients, self._exceptions, self._timeline.now
         backups, unready = dict[str, Attempt](), list[str]()
         self._back_up(list(clients.written_at), backups)
         # A node that joins later needs a moment to start.
         while timeline.now < self._plan.seconds:
             unready += self._unready(
-                [name for name in self._healthy() if name in self._members], limits.excuses_unready
+                [name for name in self._healthy() if name in self._members], exceptions.excuses_unready
             )
             timeline.run(_POLL_SECONDS)
         attempts = clients.finish(start)
-        timeline.poll(_REMEDY_SECONDS, lambda: not limits.overdue_rebuilds())
-        unready += [f"{name} does not finish its rebuild" for name in limits.overdue_rebuilds()]
+        timeline.poll(_REMEDY_SECONDS, lambda: not exceptions.overdue_rebuilds())
+        unready += [f"{name} does not finish its rebuild" for name in exceptions.overdue_rebuilds()]
         self._report("ready", len(self._healthy()), unready)
         timeline.poll(_BACKUP_SECONDS, lambda: all(each.end < inf for each in backups.values()))
-        return [each for each in (*attempts, *backups.values()) if not limits.excuses(each)]
+        excuses = [(each, exceptions.excuse(each)) for each in (*attempts, *backups.values())]
+        self._excused = Counter((each.checker, excuse.value) for each, excuse in excuses if excuse is not None)
+        return [each for each, excuse in excuses if excuse is None]
 
     def _apply_remedy(self, remedy: str) -> str:
         """Replace or force-remove the victim. Return the reason if the cluster does not become stable."""
         world, victim = self._world, self._victim
         world.log_event("operator", f"remedy: {remedy}")
         if victim in world.members():
-            if remedy == "replace" or self._limits.forbids_removal():
+            if remedy == "replace" or self._exceptions.forbids_removal():
                 self._fault.end()
                 world.kill(victim)
                 world.heal()
@@ -192,8 +197,6 @@ class LivenessScenario:
                 client.admin("leave", {"name": self._victim, "lost": True})
             except ClientError as error:
                 refusal = str(error)
-                if self._limits.has_saturated_leader() and f"stop {self._victim}" in refusal:
-                    self._world.kill(self._victim)
             if self._victim not in self._world.members():
                 return ""
         return refusal
@@ -219,4 +222,5 @@ class LivenessScenario:
 
     def _report(self, checker: str, count: int, problems: list[str]) -> None:
         reason, details = problems[0] if problems else "nothing failed", tuple(problems[1:])
+        details += tuple(f"not checked, {why}: {n}" for (name, why), n in self._excused.items() if name == checker)
         self._verdicts.append(Verdict(checker=checker, ok=not problems, reason=reason, judged=count, details=details))
