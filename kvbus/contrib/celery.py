@@ -144,7 +144,11 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Wait for a task's result. An outage ends the wait only if it lasts for ``timeout`` or for a minute."""
         backend: Any = super()
         with _patient_reads(timeout):
-            return backend.wait_for(task_id, timeout, *args, **kwargs)
+            meta = backend.wait_for(task_id, timeout, *args, **kwargs)
+            # As with Redis, a failure of an earlier task is raised instead of the ``ChordError`` that it has caused.
+            if meta["status"] in states.PROPAGATE_STATES and (check_parents := kwargs.get("on_interval")):
+                check_parents()
+        return meta
 
     def get_many(self, task_ids: Any, timeout: float | None = None, *args: Any, **kwargs: Any) -> Iterator[Any]:
         """Yield the results of tasks as they arrive. An outage is handled as in :meth:`wait_for`."""

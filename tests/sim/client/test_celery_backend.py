@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from itertools import count
 from unittest.mock import patch
 
@@ -95,6 +96,15 @@ def test_a_failed_task_fails_the_body_once(app):
     app.backend.forget(header.body.id)
     header.finish(1)
     assert app.AsyncResult(header.body.id).state == "PENDING"
+
+
+def test_get_raises_the_exception_of_the_task_that_has_failed_the_chord(app, monkeypatch):
+    header = Header(app, 1).start()
+    body = app.AsyncResult(header.body.id, parent=app.AsyncResult(header.ids[0]))
+    fail = partial(app.backend.mark_as_failure, header.ids[0], ValueError("broken"), request=header.request(0))
+    monkeypatch.setattr("celery.backends.base.time.sleep", lambda seconds: fail())
+    with pytest.raises(ValueError, match="broken"):
+        body.get(timeout=5)
 
 
 def test_the_cost_of_a_task_does_not_grow_with_its_chord(app):
