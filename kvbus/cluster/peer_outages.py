@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from math import inf
 
 from kvbus.core.links import Impairment, Links
 from kvbus.core.probation import Probation, capped
@@ -40,12 +41,22 @@ class PeerOutages:
         self._crashes: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
         # The incarnation in which each peer has last failed. A higher one shows that the failure was a crash.
         self._failed_in: dict[NodeIndex, int] = {}
+        self._node_ids: dict[NodeIndex, str] = {}
         self._was_working: NodeMask = 0
         self._notified: NodeMask = 1 << links.me
 
     def record_notice(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has announced its stop."""
         self._links.mark(Impairment.STOPPING, self._links.marked[Impairment.STOPPING] | 1 << peer)
+
+    def record_directory(self, peer: NodeIndex, node_id: str) -> None:
+        """Record the data directory with which ``peer`` has connected. A replacement inherits only the last outage."""
+        if self._node_ids.setdefault(peer, node_id) != node_id:
+            self._node_ids[peer] = node_id
+            self._crashes.pop(peer, None)
+            for outages in (self._failures, self._stops):
+                if peer in outages:
+                    outages[peer] = Probation(failures=1, until=inf, failed_at=outages[peer].failed_at)
 
     def step(self, tick: Tick, failing: NodeMask, late: NodeMask) -> None:
         """Record the outages that have begun or ended.

@@ -339,6 +339,10 @@ class Node:
             self.links.set(peer, is_up)
             if is_up:
                 self.gossip.record_link_up(peer)
+        if connected := [peer for peer, is_up in tick.links if is_up]:
+            node_ids = self.info.node_ids()
+            for peer in connected:
+                self.outages.record_directory(peer, node_ids.get(self.topology.members[peer].name, ""))
         for peer in tick.inbound_peers:
             self._early_frames.record_connection(peer, tick.now)
         if tick.has_left:
