@@ -96,9 +96,18 @@ class TimeoutNow(NamedTuple):
     term: int
 
 
+class CommittedEntry(NamedTuple):
+    """The last entry that a rolled-back replica knows to be committed. ``checksum`` is 0 if it has been trimmed."""
+
+    term: int
+    log_index: int
+    checksum: int
+
+
 Message: TypeAlias = (
     RequestVote | VoteResponse | AppendEntries | AppendResponse | Heartbeat | HeartbeatResponse | TimeoutNow
-)
+    | CommittedEntry
+)  # fmt: skip
 
 
 Outgoing: TypeAlias = tuple[int, NodeIndex, Message, Lsn]

@@ -12,6 +12,7 @@ from struct import error as struct_error
 from kvbus.consensus.messages import (
     AppendEntries,
     AppendResponse,
+    CommittedEntry,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -28,6 +29,7 @@ _FIXED_SIZE: Mapping[int, tuple[type[Message], Struct]] = {
     3: (RequestVote, Struct("<QQQ??")),
     4: (VoteResponse, Struct("<Q??Q")),
     5: (TimeoutNow, Struct("<Q")),
+    6: (CommittedEntry, Struct("<QQQ")),
 }
 _ENCODINGS: Mapping[type, tuple[bytes, Struct]] = {
     kind: (type_code.to_bytes(), layout) for type_code, (kind, layout) in _FIXED_SIZE.items()

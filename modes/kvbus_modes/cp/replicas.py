@@ -17,7 +17,7 @@ from random import Random
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import AppendEntries, AppendResponse, Output, TimeoutNow
+from kvbus.consensus.messages import AppendEntries, AppendResponse, CommittedEntry, Output, TimeoutNow
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Impairment
 from kvbus.core.pacing import WorkKind
@@ -36,6 +36,7 @@ from kvbus_modes.cp import frames
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
 from kvbus_modes.cp.raft.entries import Applied, Outcome, apply, decode, deletion, removal
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
+from kvbus_modes.cp.raft.forks import ForkDetector
 from kvbus_modes.cp.raft.full_disks import FullDisks
 from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
@@ -122,6 +123,7 @@ class Replicas:
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
         self._has_abstainers = False
+        self._forks = ForkDetector(context, self.groups)
         self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes, self.leader_transfer)
         self._expiry_collector = ExpiryCollector(
             self.store.time_index, self.groups, self.store.user_prefixes, self.corrupt_replicas.suspect
@@ -198,6 +200,7 @@ class Replicas:
                 group.set_abstainers(self._links.diverged_peers)
         if tick.links:
             for peer in [peer for peer, is_up in tick.links if is_up]:
+                self._forks.on_link_up(peer, self.output)
                 for group in self.groups.values():
                     group.reconnected(peer, self.output)
         if tick.now >= self._background_at:
@@ -384,6 +387,9 @@ class Replicas:
             if self._earliest_poll_at < self._poll_at:
                 self._poll_soon()
         elif type(message) is not AppendResponse:
+            if type(message) is CommittedEntry:
+                self._forks.check(peer, group, message)
+                return
             if type(message) is TimeoutNow and group_id in self._apply_blocked:
                 return
             self.mark_unsynced(group_id)

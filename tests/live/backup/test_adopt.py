@@ -1,10 +1,11 @@
-"""A staging copy is made from images of a busy secured cluster, and runs at new addresses beside the original."""
+"""Real clusters are restored or copied from disk images, with and without ``kvbus adopt``."""
 
 import os
 import shutil
 import signal
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from itertools import count, permutations
 from time import sleep
 
@@ -13,6 +14,8 @@ import pytest
 from kvbus import Client
 from kvbus.errors import KvbusError
 from kvbus.local.launch import readiness
+from kvbus.node.identity import IdentityFile
+from kvbus.runtime.disk.os_disk import OsDisk
 from tests.live.local_cluster import run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.processes import children
@@ -69,9 +72,9 @@ def take_image(nodes, name, target):
             os.kill(pid, signal.SIGCONT)
 
 
-def await_ready(nodes):
+def await_ready(nodes, names=NAMES):
     def states():
-        return [readiness(nodes.node(name).http) for name in NAMES]
+        return [readiness(nodes.node(name).http) for name in names]
 
     wait_for(lambda: all(each.get("ready") for each in states()), states, seconds=PATIENCE_SECONDS, pause_seconds=0.2)
 
@@ -110,7 +113,7 @@ def test_adopted_copy_has_all_earlier_writes_and_leaves_the_original_alone(
     assert run_kvbus("keygen", "--keys", str(tmp_path / "keys")).returncode == 0
     monkeypatch.setenv("KVBUS_KEY", str(tmp_path / "keys" / "admin.key"))
     settings, load = SETTINGS.format(keys=tmp_path / "keys"), Load()
-    with unstarted_cluster(tmp_path / "original", settings=settings) as original:
+    with unstarted_cluster(tmp_path / "cluster", settings=settings) as original:
         original.start_within(dict.fromkeys(NAMES, ()))
         await_ready(original)
         # The data directories record the addresses from the first change on.
@@ -123,7 +126,7 @@ def test_adopted_copy_has_all_earlier_writes_and_leaves_the_original_alone(
                 take_image(original, name, tmp_path / "images" / name)
                 sleep(0 if name == NAMES[-1] else image_seconds)
             for order in orders:
-                with unstarted_cluster(tmp_path / "-".join(order), settings=settings) as copy:
+                with unstarted_cluster(tmp_path / "-".join(order) / "cluster", settings=settings) as copy:
                     start_copy(copy, tmp_path / "images", order, start_seconds)
                     with Client(copy.addresses, deadline_ms=DEADLINE_MS) as client:
                         for space in SPACES:
@@ -134,3 +137,50 @@ def test_adopted_copy_has_all_earlier_writes_and_leaves_the_original_alone(
                     assert not any("link_refused" in original.log(name) for name in NAMES)
         assert load.errors == []
         original.assert_unharmed(pids)
+
+
+def roll_back(nodes, name, image):
+    """Restore a directory so that it does not look like a copy, as a disk snapshot does."""
+    shutil.rmtree(nodes.data(name))
+    shutil.copytree(image, nodes.data(name))
+    with closing(OsDisk(nodes.data(name))) as disk:
+        file = IdentityFile(disk, name)
+        file.save(replace(file.read(), stamp=disk.stamp()))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_majority_serves_while_a_diverged_node_stays_apart(tmp_path):
+    with unstarted_cluster(tmp_path / "c", settings='[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n') as nodes:
+
+        def write(key):
+            with nodes.client("n1", deadline_ms=DEADLINE_MS) as client:
+                for space in SPACES:
+                    client.put_many({key: key, b"latest": key}, keyspace=space, raise_on_error=True)
+
+        def run(names, key):
+            for name in names:
+                nodes.launch(name)
+            await_ready(nodes, names)
+            write(key)
+
+        for key in (b"kept", b"lost"):
+            run(NAMES, key)
+            for name in NAMES:
+                nodes.terminate(name)
+                shutil.copytree(nodes.data(name), tmp_path / key.decode() / name)
+        for name in NAMES[:2]:
+            roll_back(nodes, name, tmp_path / "kept" / name)
+        run(NAMES[:2], b"new")
+        nodes.launch("n3")
+
+        def reason():
+            return readiness(nodes.node("n3").http).get("reasons", {}).get("not_accepted", "")
+
+        wait_for(lambda: "Keep its data directory" in reason(), lambda: nodes.log("n3"), seconds=PATIENCE_SECONDS)
+        await_ready(nodes, NAMES[:2])
+        write(b"last")
+        with nodes.client("n2", deadline_ms=DEADLINE_MS) as client:
+            for space in SPACES:
+                assert client.get(b"kept", keyspace=space).value == b"kept"
+        assert nodes.terminate("n3") == 0

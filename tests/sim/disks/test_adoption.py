@@ -8,7 +8,7 @@ import pytest
 from kvbus.errors import ConfigError, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.rebalancing import wait_for
-from tests.sim.rollback_matrix import Ledger, await_ready, cluster, restart
+from tests.sim.rollback_matrix import KEYS, Ledger, await_ready, cluster, restart
 
 
 def events(world, event):
@@ -217,6 +217,32 @@ def test_two_nodes_serve_if_the_newest_image_boots_late_without_adoption(seed, l
             world.adopt("n3", "too late")
 
 
+@pytest.mark.parametrize("elections", [0, 2])
+@pytest.mark.parametrize("seed", [1, 2])
+def test_majority_that_has_continued_outlasts_a_member_with_a_higher_log(seed, elections):
+    world = cluster(seed)
+    ledger = Ledger(world)
+    ledger.write(b"before the images")
+    images = {name: world.take_image(name) for name in ("n1", "n2")}
+    for _ in range(1 + elections):
+        for name in world.names:
+            world.kill(name)
+            world.start(name)
+        await_ready(world)
+    for _ in range(5):
+        Ledger(world).write(b"lost")
+    world.kill("n3")
+    for name, image in images.items():
+        world.roll_back(name, image)
+    world.timeline.poll(20, lambda: ready(world) == ["n1", "n2"])
+    ledger.write(b"after the restore")
+    world.timeline.run(1)
+    world.start("n3")
+    world.timeline.run(15)
+    assert (events(world, "fatal"), ready(world)) == (["n3"], ["n1", "n2"])
+    assert world.client("n2", keyspace="ledger").get(KEYS[0]).values == [b"after the restore"]
+
+
 @pytest.mark.parametrize("kind", ["image", "earlier image", "copy"])
 def test_clone_never_displaces_a_running_member(kind):
     world = cluster()
@@ -263,3 +289,22 @@ def test_replaced_node_stays_refused_although_another_peer_accepts_it():
     # Another replaced node of the same machine would accept it.
     old.on_link_changed(world.processes["n2"].index, True)
     assert "not_accepted" in old.node.unready_reasons()
+
+
+def test_replacement_does_not_inherit_flapping():
+    world = cluster()
+
+    def is_flapping():
+        process = world.processes["n1"]
+        return process.node.outages.conditions(process.clock.monotonic())["flapping"] != 0
+
+    for _ in range(3):
+        world.kill("n3")
+        world.timeline.run(0.5)
+        world.start("n3")
+        world.timeline.run(1)
+    assert is_flapping()
+    world.skip_directory_wait()
+    world.roll_back("n3", MemoryDisk())
+    await_ready(world)
+    assert not is_flapping()
