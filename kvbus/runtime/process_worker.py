@@ -17,6 +17,7 @@ from kvbus.errors import WorkerDied
 from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
 from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus
+from kvbus.runtime.memory import tune_allocator
 from kvbus.runtime.standard_error import detach_standard_error
 from kvbus.system.child_process import exit_with_parent
 
@@ -30,6 +31,7 @@ def init_worker_process() -> None:
     exit_with_parent()
     detach_standard_error()
     os.nice(_NICE)
+    tune_allocator()
     # Jobs create many objects but no reference cycles. With the default threshold, garbage collection takes a sixth of
     # a job's time.
     gc.freeze()

@@ -14,7 +14,7 @@ from kvbus_storage.table.compression import Compression
 SyncPolicy = Literal["batch", "interval", "none"]
 
 _MIB = 1 << 20
-_MIN_FROZEN_BYTES = 64 * _MIB
+_MIN_FROZEN_BYTES, _MAX_LEVEL1_BYTES = 64 * _MIB, 256 * _MIB
 MANY_TOMBSTONES, _TOMBSTONES_AGE_S = 1000, 60.0
 """A memtable with at least ``MANY_TOMBSTONES`` tombstones is flushed within ``_TOMBSTONES_AGE_S`` seconds.
 
@@ -125,7 +125,8 @@ class EngineOptions:
     level1_bytes: int = 64 * _MIB
     """The target size of level 1. The minimum is 1024 and the default is 64 MiB.
 
-    The target of each deeper level is ``level_ratio`` times that of the previous level.
+    The target of each deeper level is ``level_ratio`` times that of the previous level. A node raises the value to its
+    memory budget, up to 256 MiB.
     """
 
     level_ratio: int = 10
@@ -162,6 +163,8 @@ class EngineOptions:
             sync=settings.sync,
             interval_ms=settings.interval_ms,
             memory_bytes=settings.memory_bytes,
+            # A level 1 that is much smaller than level 0 makes the deeper levels rewrite each record more often.
+            level1_bytes=min(max(settings.memory_bytes, cls.level1_bytes), _MAX_LEVEL1_BYTES),
             compression=settings.compression,
             segment_age_s=settings.flush_age_s,
             compaction_bytes_s=settings.compaction_bytes_s,

@@ -28,7 +28,10 @@ _OBJECT_BYTES = 360
 def encode_block(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     """Encode ascending ``keys`` and their records, which may be :data:`~kvbus_storage.tombstone.TOMBSTONE`."""
     count = len(keys)
-    prefix_bytes = _common_bytes(keys[0], keys[-1])
+    if count == 1 and (record := records[0]) is not TOMBSTONE:
+        # Every large record has a block of its own.
+        return b"".join((_HEAD.pack(1, len(keys[0]), 0, len(record), 0), keys[0], record))
+    prefix_bytes = common_bytes(keys[0], keys[-1])
     prefix = keys[0][:prefix_bytes]
     suffixes = [key[prefix_bytes:] for key in keys] if prefix_bytes else keys
     tombstones, kinds = 0, b""
@@ -117,6 +120,8 @@ class DataBlock:
         """Return the keys and their records, including tombstones."""
         data, layout = self.data, self._layout
         count, keys_at = layout.entries, layout.keys_at
+        if count == 1 and not (layout.key_bytes or layout.has_tombstones):
+            return [data[layout.prefix_at : keys_at]], [data[keys_at : keys_at + layout.value_bytes]]
         keys, records_at = _split_items(data, keys_at, count, layout.key_bytes, _HEAD_BYTES)
         if layout.prefix_bytes:
             prefix = data[layout.prefix_at : keys_at]
@@ -161,11 +166,11 @@ def _find_variable_length(data: bytes, keys_at: int, ends: Sequence[int], suffix
     return _search(data, keys_at, ends, suffix)
 
 
-def _common_bytes(first: bytes, last: bytes) -> int:
-    for length, (one, other) in enumerate(zip(first, last, strict=False)):
-        if one != other:
-            return length
-    return min(len(first), len(last))
+def common_bytes(first: bytes, last: bytes) -> int:
+    """Return the length of the prefix that two keys share."""
+    length = min(len(first), len(last))
+    differing_bits = (int.from_bytes(first[:length]) ^ int.from_bytes(last[:length])).bit_length()
+    return length - (differing_bits + 7) // 8
 
 
 def _lengths(items: Sequence[bytes]) -> tuple[int, bytes]:

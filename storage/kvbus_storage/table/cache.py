@@ -9,7 +9,7 @@ Source: Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 202
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from typing import TypeAlias
 from weakref import ref
 
@@ -47,8 +47,9 @@ class BlockCache:
         self._small: deque[CacheEntry] = deque()
         self._main: deque[CacheEntry] = deque()
         self._small_bytes = self._main_bytes = 0
-        # The ghost queue, which has the numbers of the blocks evicted from the small queue, oldest first.
-        self._ghosts: dict[int, None] = {}
+        # The ghost queue, which has the numbers of the blocks evicted from the small queue, oldest first. A plain
+        # dict is slow to find its first key after many of its first keys have been deleted.
+        self._ghosts: OrderedDict[int, None] = OrderedDict()
         self.hits = self.misses = 0
 
     def __len__(self) -> int:
@@ -107,7 +108,7 @@ class BlockCache:
         _uncache(entry)
         self._ghosts[entry[3]] = None
         if len(self._ghosts) > len(self):
-            del self._ghosts[next(iter(self._ghosts))]
+            self._ghosts.popitem(last=False)
         return True
 
     def _evict_from_main(self, may_reinsert: bool) -> bool:

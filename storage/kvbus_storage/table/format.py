@@ -16,6 +16,7 @@ from kvbus.core.columns import ColumnError, count_items, pack_column, unpack_ful
 from kvbus_storage.checksum import extend
 from kvbus_storage.file_names import NumberedNames
 from kvbus_storage.format_error import FormatError, VersionError
+from kvbus_storage.table.block import common_bytes
 from kvbus_storage.table.compression import Compression, compress, decompress
 
 VERSION = 1
@@ -63,8 +64,8 @@ class Index:
 def encode_stored(block: bytes, compression: Compression) -> bytes:
     """Encode a block for storage, compressing it if that is worthwhile and appending its trailer."""
     stored, stored_as = compress(block, compression)
-    body = stored + bytes((stored_as,))
-    return body + extend(0, body).to_bytes(_CRC_BYTES, "little")
+    kind = stored_as.to_bytes()
+    return b"".join((stored, kind, extend(extend(0, stored), kind).to_bytes(_CRC_BYTES, "little")))
 
 
 def decode_stored(data: bytes) -> bytes:
@@ -154,9 +155,7 @@ def decode_footer(data: bytes) -> Footer:
 
 def separator(before: bytes, after: bytes) -> bytes:
     """Return a short key with ``before <= key < after``, like LevelDB's ``FindShortestSeparator``."""
-    for length, (low, high) in enumerate(zip(before, after, strict=False)):
-        if low != high:
-            if low + 1 < high and length + 1 < len(before):
-                return before[:length] + bytes((low + 1,))
-            break
+    length = common_bytes(before, after)
+    if length + 1 < len(before) and length < len(after) and before[length] + 1 < after[length]:
+        return before[:length] + bytes((before[length] + 1,))
     return before

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
@@ -101,26 +101,24 @@ class TimesBuilder:
         self._times = times
         self._sections: dict[bytes, _OpenSection] = {}
 
-    def add_block(self, number: int, keys: list[bytes], records: list[bytes], *, has_tombstones: bool) -> None:
-        """Index the table's next block. ``has_tombstones`` is false if the block certainly has none."""
+    def add_blocks(
+        self, first: int, keys: list[bytes], records: list[bytes], ends: Sequence[int], *, has_tombstones: bool
+    ) -> None:
+        """Index the table's next blocks, which are numbered from ``first`` and end before the positions ``ends``.
+
+        ``has_tombstones`` is false if the blocks certainly have none.
+        """
         if not self._times:
             return
         for head, begin, end in partitions_of(keys):
+            skipped = bisect_right(ends, begin)
             if (section := self._sections.get(head)) is None:
-                section = self._sections[head] = _OpenSection(number, self._times.get(space_of_key(head)))
-            death_ms, write_ms = UNKNOWN_DEATH_MS, UNKNOWN_WRITE_MS
-            if (times := section.times) is not None:
-                part = records[begin:end]
-                if has_tombstones:
-                    part = [record for record in part if record is not TOMBSTONE]
-                try:
-                    death_ms, write_ms = min(times.deaths(part), default=inf), max(times.writes(part), default=0.0)
-                except Exception as error:
-                    # A malformed record must not fail the job, because the engine could then never flush again.
-                    logger.error("partition %s has a malformed record and is not fully indexed: %r", head.hex(), error)
-                    section.times = None
-            section.deaths.append(death_ms)
-            section.writes.append(write_ms)
+                section = self._sections[head] = _OpenSection(first + skipped, self._times.get(space_of_key(head)))
+            bounds = [0, *(each - begin for each in ends[skipped : bisect_left(ends, end)]), end - begin]
+            blocks = list(map(slice, bounds, bounds[1:]))
+            deaths, writes = _times_of(section, head, records[begin:end], has_tombstones)
+            section.deaths += map(min, map(deaths.__getitem__, blocks))
+            section.writes += map(max, map(writes.__getitem__, blocks))
 
     def encode(self, offset: int) -> bytes:
         """Encode the index for the file position ``offset``. The result is empty if nothing was indexed."""
@@ -136,3 +134,24 @@ class TimesBuilder:
             parts.append(stored)
             offset += len(stored)
         return b"".join((*parts, encode_stored(b"".join(directory), "none"), DIRECTORY_OFFSET.pack(offset)))
+
+
+def _times_of(
+    section: _OpenSection, head: bytes, records: list[bytes], has_tombstones: bool
+) -> tuple[Sequence[float], Sequence[float]]:
+    """Return the death and the write of each record. A tombstone has the times that affect no block."""
+    if (times := section.times) is not None:
+        try:
+            if not has_tombstones:
+                return times.deaths(records), times.writes(records)
+            live = [record for record in records if record is not TOMBSTONE]
+            deaths, writes = iter(times.deaths(live)), iter(times.writes(live))
+            return (
+                [inf if record is TOMBSTONE else next(deaths) for record in records],
+                [0.0 if record is TOMBSTONE else next(writes) for record in records],
+            )
+        except Exception as error:
+            # A malformed record must not fail the job, because the engine could then never flush again.
+            logger.error("partition %s has a malformed record and is not fully indexed: %r", head.hex(), error)
+            section.times = None
+    return [UNKNOWN_DEATH_MS] * len(records), [UNKNOWN_WRITE_MS] * len(records)

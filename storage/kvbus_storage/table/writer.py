@@ -24,6 +24,7 @@ from kvbus_storage.table.format import (
     encode_index,
     encode_stored,
     separator,
+    stored_as,
     table_name,
 )
 from kvbus_storage.table.times import TimesBuilder
@@ -34,6 +35,10 @@ SHORT_SYNC_BYTES, LONG_SYNC_BYTES = 64 << 10, 1 << 20
 
 Both are small, because an fsync of another file, such as the commit log, has to wait for the bytes that are in flight.
 """
+_MIN_SYNC_BLOCKS = 16
+"""The fewest blocks between fsyncs, unless they exceed ``LONG_SYNC_BYTES``. Large records have large commits too."""
+_PLAIN_BLOCKS = 8
+"""After this many blocks in a row that do not compress, the writer tries only one block in this many."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +84,7 @@ class TableWriter:
         self._records: list[bytes] = []
         self._hashes: list[int] = []
         self._parts: list[bytes] = []
-        self._parts_bytes = 0
+        self._parts_bytes = self._plain_blocks = 0
         self._separators: list[bytes] = []
         self._sizes: list[int] = []
         self._first_key = self._last_key = b""
@@ -145,7 +150,8 @@ class TableWriter:
         keys, records = self._keys, self._records
         lengths = map(add, map(len, keys), map(len, records))
         ends = list(accumulate(lengths, initial=0))
-        begin, count = 0, len(keys)
+        begin, count, first = 0, len(keys), len(self._sizes)
+        block_ends: list[int] = []
         while begin < count:
             end = max(bisect_right(ends, ends[begin] + self._block_bytes) - 1, begin + 1)
             if end >= count:
@@ -153,12 +159,14 @@ class TableWriter:
                     break
                 end = count
             self._write_block(keys[begin:end], records[begin:end], keys[end] if end < count else None)
-            begin = end
+            block_ends.append(begin := end)
+        self._times.add_blocks(first, keys[:begin], records[:begin], block_ends, has_tombstones=self.tombstones > 0)
         del keys[:begin], records[:begin]
 
     def _write_block(self, keys: list[bytes], records: list[bytes], next_key: bytes | None) -> None:
-        stored = encode_stored(encode_block(keys, records), self._compression)
-        self._times.add_block(len(self._sizes), keys, records, has_tombstones=self.tombstones > 0)
+        is_skipped = self._plain_blocks > _PLAIN_BLOCKS and self._plain_blocks % _PLAIN_BLOCKS
+        stored = encode_stored(encode_block(keys, records), "none" if is_skipped else self._compression)
+        self._plain_blocks = 0 if stored_as(stored) else self._plain_blocks + 1
         self._separators.append(keys[-1] if next_key is None else separator(keys[-1], next_key))
         self._sizes.append(len(stored))
         self._put(stored)
@@ -166,7 +174,7 @@ class TableWriter:
     def _put(self, part: bytes) -> None:
         self._parts.append(part)
         self._parts_bytes += len(part)
-        if self._parts_bytes >= self._sync_bytes:
+        if self._parts_bytes >= (self._sync_bytes if len(self._parts) >= _MIN_SYNC_BLOCKS else LONG_SYNC_BYTES):
             self._append()
         self._give_way()
 
