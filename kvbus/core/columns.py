@@ -41,12 +41,12 @@ def pack_column(items: Sequence[bytes | None]) -> bytes:
     return pack_full_column(cast("Sequence[bytes]", items))
 
 
-def pack_full_column(items: Sequence[bytes]) -> bytes:
-    """Encode a column that has no absent items."""
+def pack_full_column(items: Sequence[bytes], prefix: bytes = b"") -> bytes:
+    """Encode a column that has no absent items. It follows ``prefix``, so that large items are copied only once."""
     count = len(items)
     if count == 1:
-        return _ONE_HEAD.pack(1, len(items[0])) + items[0]
-    return _u32_layout(count + 1).pack(count, *map(len, items)) + b"".join(items)
+        return prefix + _ONE_HEAD.pack(1, len(items[0])) + items[0]
+    return b"".join([prefix, _u32_layout(count + 1).pack(count, *map(len, items)), *items])
 
 
 def unpack_column(data: bytes, offset: int = 0) -> tuple[list[bytes | None], int]:

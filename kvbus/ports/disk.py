@@ -6,6 +6,8 @@ from typing import Protocol, runtime_checkable
 
 BLANK_NAME = "blank.tmp"
 """The temporary name of a file while :meth:`Disk.blank` zeroes it. A leftover file can be deleted."""
+LARGE_APPEND_BYTES = 16 << 10
+"""For larger appends, writing zeros ahead of the data costs more time than it saves in the fsyncs."""
 
 
 class AppendFile(Protocol):
@@ -148,7 +150,7 @@ class Disk(Folder, Protocol):
             path: The new file.
             fill_step_bytes: If not 0, the file is preallocated with zeros in steps of this size. An fsync is faster
                 when it does not have to journal a new file size. After a crash, up to one step of zeros may follow the
-                last byte.
+                last byte. A disk may skip the steps that large appends reach.
 
         Returns:
             The file, open for appending.

@@ -55,7 +55,7 @@ def pack_message(message: Message) -> bytes:
                 + entry
             )
         head = _APPEND_HEAD.pack(_APPEND, term, previous_index, previous_term, commit, count)
-        return head + pack(f"<{count}Q", *terms) + pack_full_column(entries)
+        return pack_full_column(entries, head + pack(f"<{count}Q", *terms))
     type_code, layout = _ENCODINGS[type(message)]
     return type_code + layout.pack(*message)
 

@@ -9,10 +9,21 @@ class GroupLog:
     """The log of one Raft group. ``entries[i]`` has index ``offset + 1 + i``.
 
     ``oldest_segment`` is the oldest segment with records of this group, or None. Entries up to index
-    ``memory_only_index`` exist only in memory.
+    ``memory_only_index`` exist only in memory. ``referable`` may name a segment and an index from which on all entries
+    are logged in that segment or a later one.
     """
 
-    __slots__ = ("applied", "entries", "memory_only_index", "offset", "offset_term", "oldest_segment", "state", "terms")
+    __slots__ = (
+        "applied",
+        "entries",
+        "memory_only_index",
+        "offset",
+        "offset_term",
+        "oldest_segment",
+        "referable",
+        "state",
+        "terms",
+    )
 
     def __init__(self) -> None:
         self.state = HardState()
@@ -21,6 +32,7 @@ class GroupLog:
         self.entries: list[bytes] = []
         self.applied = self.memory_only_index = 0
         self.oldest_segment: int | None = None
+        self.referable: tuple[int, int] | None = None
 
     @property
     def last(self) -> int:

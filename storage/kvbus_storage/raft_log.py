@@ -32,6 +32,7 @@ from kvbus_storage.log.payload import (
     encode_entries,
     encode_state,
 )
+from kvbus_storage.log.references import MIN_REFERENCED_BYTES, encode_references
 from kvbus_storage.raft_archive import RaftArchive
 from kvbus_storage.raft_group import GroupLog
 
@@ -78,7 +79,8 @@ class RecoveredRaft:
                 del self.groups[state.group]
                 return
             group.state = HardState(state.term, state.vote)
-            if state.offset < group.offset:
+            is_other_branch = state.offset == group.offset and group.offset_term not in (0, state.offset_term)
+            if state.offset < group.offset or is_other_branch:
                 group.terms, group.entries = [], []
             if state.offset <= group.offset:
                 group.offset, group.offset_term = state.offset, state.offset_term
@@ -145,6 +147,8 @@ class SegmentRaftLog:
     """A :class:`~kvbus.ports.raft_log.RaftLog` that is stored in an engine's write-ahead log.
 
     ``store`` applies the writes of committed entries to the engine's memory, and returns a function that undoes them.
+    ``queue_segment`` returns the segment in which the queued records will be written. With it, the records of applied
+    entries refer to large values in those entries.
     """
 
     def __init__(
@@ -154,7 +158,9 @@ class SegmentRaftLog:
         *,
         store: Callable[[Sequence[bytes], Sequence[bytes]], Callable[[], None]],
         archive: RaftArchive | None = None,
+        queue_segment: Callable[[], int] | None = None,
     ) -> None:
+        self._queue_segment = queue_segment
         self._journal = journal
         self._groups = recovered.groups
         self.lost_votes = recovered.lost_votes
@@ -233,7 +239,12 @@ class SegmentRaftLog:
         else:
             undo = partial(_replace_tail, log, retained, log.terms[retained:], log.entries[retained:])
             _replace_tail(log, retained, terms, entries)
-        return self._journal.add(Kind.RAFT_ENTRY, encode_entries(group, first, terms, entries), undo)
+        payload = encode_entries(group, first, terms, entries)
+        if len(payload) > MIN_REFERENCED_BYTES and self._queue_segment is not None:
+            segment = self._queue_segment()
+            if log.referable is None or log.referable[0] != segment:
+                log.referable = segment, first
+        return self._journal.add(Kind.RAFT_ENTRY, payload, undo)
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
         """Discard the entries up to ``index``, which a snapshot covers."""
@@ -281,7 +292,21 @@ class SegmentRaftLog:
             writable.applied = before
 
         writable.applied = index
+        if writable.referable and (payload := self._references(group, before, keys, records)):
+            return self._journal.add(Kind.APPLIED_REFS, payload, undo)
         return self._journal.add(Kind.APPLIED, encode_applied(group, index, keys, records), undo)
+
+    def _references(self, group: int, before: int, keys: Sequence[bytes], records: Sequence[bytes]) -> bytes | None:
+        """Return an APPLIED_REFS payload for the entries after ``before`` that have just been applied, if it helps."""
+        log = self._groups[group]
+        assert log.referable is not None
+        assert self._queue_segment is not None
+        segment, first = log.referable
+        if segment != self._queue_segment() or max(map(len, records), default=0) < MIN_REFERENCED_BYTES:
+            return None
+        skipped = max(first - 1, before, log.offset) - log.offset
+        entries = log.entries[skipped : max(log.applied - log.offset, 0)]
+        return encode_references(group, log.applied, keys, records, log.offset + skipped + 1, entries)
 
     def applied(self) -> dict[int, int]:
         """Return the applied index of each group that has one."""
@@ -332,7 +357,7 @@ def do_nothing() -> None:
 
 
 def _replace_tail(group: GroupLog, retained: int, terms: Sequence[int], entries: Sequence[bytes]) -> None:
-    group.terms[retained:], group.entries[retained:] = terms, entries
+    group.terms[retained:], group.entries[retained:], group.referable = terms, entries, None
 
 
 def _set_logged(group: GroupLog, oldest_segment: int | None, memory_only_index: int) -> None:

@@ -16,12 +16,12 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_storage import TOOLS
-from kvbus_storage.log.format import segment_number
+from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.reader import read_records
 from kvbus_storage.tools.manifest_scan import ManifestScan
 from tests.sim.rebalancing import finish, flush, leave, wait_for
 
-HISTORIES = ("writes", "flush", "compaction", "drop", "move", "rebuild", "snapshot", "archive")
+HISTORIES = ("writes", "flush", "compaction", "drop", "move", "rebuild", "snapshot", "archive", "references")
 DAMAGES = (
     "flip head",
     "flip first",
@@ -52,7 +52,7 @@ DIRECTORIES = [
     each
     for each in map(Directory._make, product(HISTORIES, ("ap", "cp"), (3, 1), ("stopped", "killed")))
     if each.replicas > 1 or each.history not in ("rebuild", "snapshot", "archive")
-    if each.mode == "cp" or each.history not in ("snapshot", "archive")
+    if each.mode == "cp" or each.history not in ("snapshot", "archive", "references")
 ]
 
 
@@ -88,7 +88,7 @@ class Image:
 
     def _write(self, world, keys, via=VICTIM):
         """Write ``keys``, and delete some of them again."""
-        values = {key: self._rng.randbytes(300) for key in keys}
+        values = {key: self._rng.randbytes(1500 if self.directory.history == "references" else 300) for key in keys}
         with world.client(via) as client:
             client.put_many(values, raise_on_error=True)
             self.expected |= {key: [value] for key, value in values.items()}
@@ -118,6 +118,13 @@ class Image:
         world.start(VICTIM)
         self._await_ready(world)
         self._write(world, _KEYS[::2])
+
+    def _make_references(self, world):
+        self._make_writes(world)
+        disk = world.processes[VICTIM].disk
+        for segment in (1, 2):
+            file = disk.open(segment_name(segment))
+            assert Kind.APPLIED_REFS in {each.kind for each in read_records(file, segment, file.size)}
 
     def _make_flush(self, world):
         for step in (2, 3):

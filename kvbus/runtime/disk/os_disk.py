@@ -11,7 +11,7 @@ from pathlib import Path
 from time import sleep
 
 from kvbus.errors import ConfigError
-from kvbus.ports.disk import BLANK_NAME
+from kvbus.ports.disk import BLANK_NAME, LARGE_APPEND_BYTES
 from kvbus.runtime.disk.page_cache import evict, evict_lost_pages
 from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
@@ -23,7 +23,8 @@ _LOCK_NAME = "LOCK"
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 10, 0.05
 _TEMPORARY_SUFFIX = ".tmp"
 _BLANK_STEP_BYTES = 64 << 10
-_TRUNCATE_STEP_BYTES = 256 << 10
+_TRUNCATE_STEP_BYTES, _MAX_TRUNCATE_STEPS = 256 << 10, 8
+"""Each step needs an fsync, so further steps would take a worker as long as it took to write the file."""
 
 # macOS has no fdatasync.
 _sync_data: Callable[[int], None] = getattr(os, "fdatasync", sync_descriptor)
@@ -254,6 +255,8 @@ class OsAppendFile:
         self._writeback_end = 0
         # The offset at which the preallocated zeros end. The zeros follow the appended data.
         self._preallocated_end = preallocated_bytes
+        # The first append that passes this offset decides whether the next step is preallocated.
+        self._step_end = preallocated_bytes
         self._zeros = bytes(fill_step_bytes)
 
     @property
@@ -264,8 +267,11 @@ class OsAppendFile:
     def append(self, data: bytes) -> None:
         """Write all of ``data`` at the end of the file, continuing after a short write."""
         end = self._offset + len(data)
-        if end > self._preallocated_end and self._zeros:
-            self._preallocate(end)
+        if end > self._step_end and self._zeros:
+            self._step_end = end + len(self._zeros)
+            # An append passes the end of a step in proportion to its size, so it is a fair sample of the bytes.
+            if len(data) <= LARGE_APPEND_BYTES:
+                self._preallocate(end)
         if (written := os.pwrite(self._descriptor, data, self._offset)) < len(data):
             _write_all(self._descriptor, data[written:], self._offset + written)
         self._offset = end
@@ -283,7 +289,7 @@ class OsAppendFile:
         """Truncate the file to ``offset`` and fsync it."""
         os.ftruncate(self._descriptor, offset)
         _sync_data(self._descriptor)
-        self._offset = self._preallocated_end = self._writeback_end = offset
+        self._offset = self._preallocated_end = self._step_end = self._writeback_end = offset
 
     def close(self, *, keeps_fill: bool = False) -> None:
         """Close the file without an fsync. See :class:`~kvbus.ports.disk.AppendFile`."""
@@ -379,7 +385,8 @@ def _free_space(path: Path) -> None:
 
 def _truncate_in_steps(descriptor: int, size_bytes: int, target_bytes: int) -> None:
     """Truncate a file in steps, because freeing a lot of space at once delays the fsyncs of other files."""
+    step_bytes = _TRUNCATE_STEP_BYTES * max(size_bytes // (_MAX_TRUNCATE_STEPS * _TRUNCATE_STEP_BYTES), 1)
     while size_bytes > target_bytes:
         # Align to whole steps, because a partially truncated block would have to be rewritten.
-        size_bytes = max((size_bytes - 1) // _TRUNCATE_STEP_BYTES * _TRUNCATE_STEP_BYTES, target_bytes)
+        size_bytes = max((size_bytes - 1) // step_bytes * step_bytes, target_bytes)
         os.ftruncate(descriptor, size_bytes)

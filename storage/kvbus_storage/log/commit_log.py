@@ -26,7 +26,7 @@ from errno import EFBIG
 from kvbus.core.types import Lsn
 from kvbus.errors import ReadOnly
 from kvbus.ports.background_sync import Rollback
-from kvbus.ports.disk import BLANK_NAME, AppendFile, Disk
+from kvbus.ports.disk import BLANK_NAME, LARGE_APPEND_BYTES, AppendFile, Disk
 from kvbus_storage.disk_space import has_space, is_out_of_space
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.log.format import (
@@ -65,7 +65,9 @@ class CommitLog(EngineState):
         "_disk",
         "_end",
         "_file",
+        "_first_commit",
         "_first_lsn",
+        "_has_large_commits",
         "_has_spare",
         "_is_closed",
         "_is_torn",
@@ -109,6 +111,8 @@ class CommitLog(EngineState):
         # zeros.
         self.recycles_segments = options.sync == "batch"
         self._has_spare = False
+        # The number of commits before the open segment, and whether those of the last closed one were large on average.
+        self._first_commit, self._has_large_commits = 0, False
         self._is_closed = False
         # Whether the remains of a failed append follow the last record. The engine is read-only until they are gone.
         self._is_torn = False
@@ -271,6 +275,11 @@ class CommitLog(EngineState):
         if self._file is not None and self._synced_end < self._end:
             self._file.sync()
             self._synced_end = self._end
+
+    def queue_segment(self) -> int:
+        """Return the segment that will hold the queued batches. A segment closes only while none is queued."""
+        is_closing = self.is_rotating and self._end > HEADER_BYTES
+        return self.segment + (self._file is None or is_closing)
 
     @property
     def segment_bytes(self) -> int:
@@ -462,6 +471,8 @@ class CommitLog(EngineState):
             self._file.close(keeps_fill=keeps_fill)
             self._file = None
             self._closed_sizes[self.segment] = self._end
+            self._has_large_commits = self._end > LARGE_APPEND_BYTES * max(self._commit_count - self._first_commit, 1)
+            self._first_commit = self._commit_count
 
     def continue_after(self, tail: LogTail) -> None:
         """Continue after a rewrite of the log, which ends at ``tail``."""
@@ -480,10 +491,12 @@ class CommitLog(EngineState):
     def next_spare(self) -> int | None:
         """The number of the next segment if a spare file should be prepared for that segment, or None.
 
-        A spare is already filled with zeros, which saves the log from writing them during commits.
+        A spare is already filled with zeros, which saves the log from writing them during commits. Large commits
+        need no zeros.
         """
         has_room = not (self._disk_full_message or self.reserve.is_low)
-        return self.segment + 1 if self.recycles_segments and not self._has_spare and has_room else None
+        is_wanted = self.recycles_segments and not self._has_spare and not self._has_large_commits
+        return self.segment + 1 if is_wanted and has_room else None
 
     def adopt_spare(self, segment: int) -> None:
         """Adopt the spare file that was prepared for ``segment``, unless that segment has already been started."""

@@ -48,6 +48,7 @@ class Kind(IntEnum):
     RAFT_ENTRY = 5
     RAFT_STATE = 6
     APPLIED = 7
+    APPLIED_REFS = 8
 
 
 _SECTOR_BYTES = 512

@@ -68,7 +68,7 @@ class Applied(NamedTuple):
 
 def encode_batch(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     """Encode a RECORD payload."""
-    return pack_full_column(keys) + pack_full_column(records)
+    return pack_full_column(records, pack_full_column(keys))
 
 
 def decode_batch(payload: bytes, at: int = 0) -> Batch:
@@ -130,7 +130,7 @@ def encode_entries(group: int, first: int, terms: Sequence[int], entries: Sequen
     if count == 1:
         (entry,) = entries
         return _ONE_ENTRY.pack(group, first, 1, terms[0], 1, len(entry)) + entry
-    return _ENTRIES.pack(group, first, count) + pack(f"<{count}Q", *terms) + pack_full_column(entries)
+    return pack_full_column(entries, _ENTRIES.pack(group, first, count) + pack(f"<{count}Q", *terms))
 
 
 def decode_entries(payload: bytes) -> RaftEntries:
@@ -160,7 +160,7 @@ def decode_state(payload: bytes) -> RaftState:
 
 def encode_applied(group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     """Encode an APPLIED payload."""
-    return _APPLIED_HEAD.pack(group, index) + encode_batch(keys, records)
+    return pack_full_column(records, pack_full_column(keys, _APPLIED_HEAD.pack(group, index)))
 
 
 def decode_applied(payload: bytes) -> Applied:

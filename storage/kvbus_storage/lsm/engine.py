@@ -129,7 +129,9 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._row_cache = RowCache(self._memtables.to_free, options.row_cache_bytes * 5 // 4)
         self._log = CommitLog(disk, options, recovered.tail, clock=clock, on_sync=on_sync)
         archive = RaftArchive(disk, self._log, self._catalog.data_bytes)
-        self._raft_log = SegmentRaftLog(self._log, recovered.raft, store=self._store, archive=archive)
+        self._raft_log = SegmentRaftLog(
+            self._log, recovered.raft, store=self._store, archive=archive, queue_segment=self._log.queue_segment
+        )
         self._maintenance = Maintenance(
             disk, options, worker, self._log, self._memtables, self._catalog, self._raft_log, clock=clock
         )

@@ -16,10 +16,12 @@ from kvbus_storage.log.payload import (
     APPLIED_HEAD_BYTES,
     decode_batch_keys,
     decode_batch_records,
+    decode_entries,
     decode_keys,
     decode_range,
 )
 from kvbus_storage.log.reader import read_records, read_records_reversed
+from kvbus_storage.log.references import Reference, decode_references
 from kvbus_storage.merge import Chunk
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.writer import TableMeta
@@ -65,11 +67,13 @@ def in_chunks(records: dict[bytes, bytes]) -> Iterator[Chunk]:
 class LatestRecords:
     """Collects the latest record of each key from log records that are supplied newest first.
 
-    Reading in this order lets the flush skip overwritten records.
+    Reading in this order lets the flush skip overwritten records. ``unresolved`` has the references whose Raft entry
+    has not been supplied yet, by the entry's group and index.
     """
 
     def __init__(self, deleted_ranges: Sequence[tuple[bytes, bytes]] = ()) -> None:
         self.records: dict[bytes, bytes] = {}
+        self.unresolved: dict[tuple[int, int], dict[bytes, Reference]] = {}
         self._deleted_ranges = list(deleted_ranges)
 
     def add(self, record: LogRecord) -> None:
@@ -82,6 +86,10 @@ class LatestRecords:
             self._add_batch(record.payload, 0)
         elif record.kind == Kind.APPLIED:
             self._add_batch(record.payload, APPLIED_HEAD_BYTES)
+        elif record.kind == Kind.APPLIED_REFS:
+            self._add_references(record.payload)
+        elif record.kind == Kind.RAFT_ENTRY and self.unresolved:
+            self._resolve(record.payload)
         elif record.kind == Kind.PURGE:
             self.records.update(dict.fromkeys(self._not_superseded(decode_keys(record.payload)), TOMBSTONE))
         elif record.kind == Kind.DROP_RANGE:
@@ -97,6 +105,21 @@ class LatestRecords:
             records = decode_batch_records(payload, records_at, len(keys))
             # If a key appears twice in a batch, its last record wins.
             self.records.update(pair for pair in zip(keys, records, strict=True) if pair[0] in current)
+
+    def _add_references(self, payload: bytes) -> None:
+        group, _, keys, references = decode_references(payload)
+        latest = dict(zip(keys, references, strict=True))
+        for key in self._not_superseded(keys):
+            reference = latest[key]
+            self.records[key] = reference.start
+            if reference.length:
+                self.unresolved.setdefault((group, reference.entry_index), {})[key] = reference
+
+    def _resolve(self, payload: bytes) -> None:
+        group, first, _, entries = decode_entries(payload)
+        for index, entry in enumerate(entries, first):
+            for key, reference in self.unresolved.pop((group, index), {}).items():
+                self.records[key] = reference.resolve(entry)
 
     def _not_superseded(self, keys: list[bytes]) -> set[bytes]:
         """Return the ``keys`` that no newer log record has overwritten or deleted."""
@@ -120,6 +143,8 @@ def _read(disk: Disk, segment: int, end: int, latest: LatestRecords, give_way: C
         if at != HEADER_BYTES:
             at = max((record.end for record in read_records(file, segment, end)), default=HEADER_BYTES)
             raise CorruptionError("the record fails its check in a sealed segment", name, at)
+        if latest.unresolved:
+            raise FormatError("a record refers to a Raft entry that its segment lacks")
     except FormatError as error:
         raise CorruptionError(str(error), name, at) from error
     finally:

@@ -16,6 +16,7 @@ from kvbus_storage.disk_space import fit_to_disk
 from kvbus_storage.log.format import Kind, LogRecord, segment_name
 from kvbus_storage.log.payload import decode_applied, decode_batch, decode_keys, decode_range
 from kvbus_storage.log.recovery import BEHIND_TABLES, LogTail, read_base, recover_log
+from kvbus_storage.log.references import Expander
 from kvbus_storage.lsm.catalog import Catalog, open_catalog, remove_files
 from kvbus_storage.lsm.engine import LsmEngine, RecoveredState
 from kvbus_storage.lsm.memtables import Memtables
@@ -95,6 +96,7 @@ class _Replay:
     def __init__(self, raft: RecoveredRaft, memtable_bytes: int) -> None:
         self.memtables = Memtables()
         self.raft = raft
+        self._expander = Expander()
         # The contents of the future active memtable. A plain dict avoids the cost of size accounting and undo records.
         self._records: dict[bytes, bytes] = {}
         self._memtable_bytes = memtable_bytes
@@ -112,6 +114,7 @@ class _Replay:
         """
         if segment != self._segment:
             self._begin(segment)
+        record = self._expander.expand(record)
         if record.kind == Kind.RECORD:
             self._records.update(zip(*decode_batch(record.payload), strict=True))
         elif record.kind == Kind.APPLIED:
@@ -125,6 +128,7 @@ class _Replay:
 
     def _begin(self, segment: int) -> None:
         self._segment = segment
+        self._expander.begin_segment()
         memtable = Memtable(self._records)
         if memtable.memory_bytes >= self._memtable_bytes:
             self.memtables.active = memtable

@@ -20,6 +20,7 @@ from kvbus_storage.log.payload import (
     decode_range,
     decode_state,
 )
+from kvbus_storage.log.references import decode_references
 
 _BOUND_CHARACTERS = 40
 _NAMES = {kind.value: kind.name for kind in Kind}
@@ -55,6 +56,10 @@ def contents_of(record: LogRecord) -> Contents:
         keys = applied.batch.keys
         summary = f"group {applied.group} up to {applied.last}: {_first(keys)}"
         return Contents(keys, list(map(len, applied.batch.records)), summary)
+    if record.kind == Kind.APPLIED_REFS:
+        group, last, keys, references = decode_references(record.payload)
+        sizes = [len(each.start) + each.length for each in references]
+        return Contents(keys, sizes, f"group {group} up to {last}: {_first(keys)}")
     if record.kind == Kind.PURGE:
         keys = decode_keys(record.payload)
         return Contents(keys, ["purged"] * len(keys), _first(keys))

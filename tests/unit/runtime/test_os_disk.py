@@ -156,7 +156,8 @@ def test_recycled_file_keeps_its_inode_and_is_written_from_the_start(disk: OsDis
     file.append(b"first")
     file.append(b"second")
     assert disk.read("new") == b"firstsecond" + bytes(100_000 - 11)
-    file.append(b"y" * 100_000)
+    for _ in range(10):
+        file.append(b"y" * 10_000)
     assert len(disk.read("new")) == 100_011 + 4096
     file.close()
     assert disk.read("new") == b"firstsecond" + b"y" * 100_000

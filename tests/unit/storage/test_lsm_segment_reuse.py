@@ -38,6 +38,27 @@ def put(engine: LsmEngine, key: bytes) -> None:
     engine.commit()
 
 
+def put_in_small_commits(engine: LsmEngine, size_bytes: int) -> None:
+    """Overwrite one key, so that the segment grows and the memtable does not."""
+    for _ in range(300):
+        engine.apply([b"a"], [b"a" * (size_bytes // 300)])
+        engine.commit()
+
+
+def test_segment_of_large_commits_is_neither_filled_with_zeros_nor_reused(tmp_path: Path) -> None:
+    worker = LateWorker()
+    with closing(OsDisk(tmp_path)) as disk:
+        engine = open_lsm(disk, replace(OPTIONS, memory_bytes=64 << 20), worker)
+        for _ in range(10):
+            engine.apply([b"a"], [bytes(100_000)])
+            engine.commit()
+        assert (tmp_path / "log-00000001").stat().st_size == engine.stats()["log_bytes"]
+        engine.flush()
+        worker.drain()
+        assert SPARE not in disk.list()
+        engine.close()
+
+
 def test_flushed_segment_is_zeroed_and_reused_as_the_next_one() -> None:
     disk, engine, worker = flushed()
     spare = disk.files[SPARE]
@@ -163,7 +184,7 @@ def test_start_and_close_remove_the_spare() -> None:
 def test_spare_is_removed_to_free_space_on_a_full_disk() -> None:
     clock, disk = Clock(), MemoryDisk()
     engine, worker = opened(disk, OPTIONS, clock)
-    engine.apply([b"a"], [b"a" * 3_000_000])
+    put_in_small_commits(engine, 3_000_000)
     engine.flush()
     worker.drain()
     assert SPARE in disk.files
@@ -275,7 +296,7 @@ def test_disk_failure_during_recycling_stops_the_engine(monkeypatch: pytest.Monk
 def test_disk_full_during_recycling_frees_the_spares_space(moment: str) -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
-    engine.apply([b"a"], [b"a" * 3_000_000])
+    put_in_small_commits(engine, 3_000_000)
     engine.flush()
     worker.work()
     if moment == "at its end":
@@ -298,7 +319,7 @@ def test_start_removes_an_unfinished_spare() -> None:
 def test_one_large_commit_does_not_make_all_segments_large() -> None:
     disk = MemoryDisk()
     engine, worker = opened(disk, OPTIONS)
-    engine.apply([b"a"], [b"a" * 3_000_000])
+    put_in_small_commits(engine, 3_000_000)
     engine.flush()
     worker.drain()
     for key in (b"b", b"c", b"d"):
@@ -353,8 +374,7 @@ def test_segments_of_similar_size_do_not_grow_their_files(tmp_path: Path) -> Non
         for number in range(5):
             path = tmp_path / f"log-{number + 1:08d}"
             before = path.stat().st_size if number else 0
-            engine.apply([b"%05d" % number], [bytes(600_000 + 1000 * number)])
-            engine.commit()
+            put_in_small_commits(engine, 600_000 + 1000 * number)
             grown.append(path.stat().st_size - before)
             engine.flush()
             worker.drain()

@@ -189,7 +189,7 @@ class Trial:
         if lowest <= log.last_index(group) + 1:
             first, count = random.randint(lowest, log.last_index(group) + 1), random.randint(0, 3)
             terms = [random.randint(1, 5) for _ in range(count)]
-            entries = [random.randbytes(random.choice((3, 300))) for _ in terms]
+            entries = [random.randbytes(random.choice((3, 300, 1100))) for _ in terms]
             self._write(lambda: log.append(group, first, terms, entries))
 
     def _vote(self) -> None:
@@ -213,8 +213,16 @@ class Trial:
         log, group = self.engine.raft_log, self.random.choice(GROUPS)
         if log.applied_index(group) < log.last_index(group):
             index = self.random.randint(log.applied_index(group) + 1, log.last_index(group))
-            key, record = self.random.choice(KEYS), self.random.randbytes(20)
-            self._write(lambda: log.apply(group, index, [key], [record]), {**self.state, key: record})
+            # Large records end with their entries, so the log refers to those.
+            entries = (
+                log.entries(group, max(log.applied_index(group) + 1, log.first_index(group)), index)
+                if index >= log.first_index(group)
+                else []
+            )
+            records = [self.random.randbytes(8) + entry[4:] for entry in entries[-4:]] + [self.random.randbytes(20)]
+            keys = [self.random.choice(KEYS) for _ in records]
+            state = {**self.state, **dict(zip(keys, records, strict=True))}
+            self._write(lambda: log.apply(group, index, keys, records), state)
 
     def _fill_or_empty(self) -> None:
         if self.disk.capacity_bytes is None:

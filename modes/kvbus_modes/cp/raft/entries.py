@@ -81,7 +81,7 @@ class Change(NamedTuple):
             return head + pack_full_column(self.keys) + pack_column(self.values) + expiries
         head = _HEAD.pack(_TOUCHES if self.is_touch else _VERSION, self.time_ms, self.expires_at_ms)
         expected = pack_column(self.expected) if any(self.expected) else _layout(len(self.keys))[-1]
-        return head + pack_full_column(self.keys) + pack_column(self.values) + expected
+        return b"".join((pack_full_column(self.keys, head), pack_column(self.values), expected))
 
 
 def change_of(writes: Writes, time_ms: int) -> Change:
