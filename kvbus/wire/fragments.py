@@ -21,11 +21,11 @@ CLIENT_MARKER = b"fragment"
 _POSITION = Struct("<II")
 
 
-def split(message: bytes, prefix: bytes = b"") -> Iterator[bytes]:
+def split(message: bytes, prefix: bytes = b"", size: int = FRAGMENT_BYTES) -> Iterator[bytes]:
     """Yield the fragments of ``message``, each preceded by ``prefix``."""
     view, total = memoryview(message), len(message)
-    for offset in range(0, total, FRAGMENT_BYTES):
-        yield prefix + _POSITION.pack(offset, total) + view[offset : offset + FRAGMENT_BYTES]
+    for offset in range(0, total, size):
+        yield prefix + _POSITION.pack(offset, total) + view[offset : offset + size]
 
 
 class Reassembly:
@@ -54,6 +54,9 @@ class Reassembly:
             raise ValueError(f"a fragment with the bytes {offset} to {end} of {total} does not continue its message")
         if not offset:
             self._buffer.clear()
+            if end == total:
+                self._next_offset = 0
+                return bytes(data)
         if offset <= self._max_bytes:
             self._buffer += data
         if end < total:

@@ -9,7 +9,7 @@ from struct import error as struct_error
 
 from kvbus.core.columns import ColumnError, pack_full_column, unpack_full_column
 from kvbus.errors import PeerProtocolError
-from kvbus.wire.fragments import Reassembly, split
+from kvbus.wire.fragments import FRAGMENT_BYTES, Reassembly, split
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES, MAX_FRAMES
 
 FRAGMENT, CONGESTION = b"\x38", b"\x39"
@@ -19,14 +19,41 @@ _FRAGMENT_HEAD = Struct("<cQ")
 _MIN_DELAY_SECONDS = 0.1
 _MAX_CLOCK_DRIFT = 0.001
 _IDLE_SECONDS = 1.0
+_LARGE_FRAGMENT_BYTES, _FAST_BYTES, _FAST_SECONDS = 128 << 10, 4 << 20, 1.0
 
 
-def fragments_of(frames: Sequence[bytes], now: float) -> Iterator[bytes]:
+class FragmentSize:
+    """Chooses the size of one connection's fragments.
+
+    Each fragment costs both nodes system calls, but one that takes longer than a heartbeat's timeout ends the
+    connection. Fragments are therefore large only if the last period has shown that the link is fast.
+    """
+
+    __slots__ = ("_sent_bytes", "_size", "_started_at")
+
+    def __init__(self) -> None:
+        self._size, self._sent_bytes, self._started_at = FRAGMENT_BYTES, 0.0, -inf
+
+    def choose(self, sent_bytes: float, now: float) -> int:
+        """Return the size of the next fragments. ``sent_bytes`` is the traffic since the last call."""
+        if (seconds := now - self._started_at) >= _FAST_SECONDS:
+            is_fast = self._sent_bytes >= _FAST_BYTES * seconds / _FAST_SECONDS
+            self._size = _LARGE_FRAGMENT_BYTES if is_fast else FRAGMENT_BYTES
+            self._sent_bytes, self._started_at = 0.0, now
+        self._sent_bytes += sent_bytes
+        return self._size
+
+    def record_congestion(self) -> None:
+        """Use small fragments until a whole period has passed without congestion."""
+        self._size, self._sent_bytes = FRAGMENT_BYTES, -inf
+
+
+def fragments_of(frames: Sequence[bytes], now: float, size: int = FRAGMENT_BYTES) -> Iterator[bytes]:
     """Yield the FRAGMENT frames that carry ``frames``."""
     head = _FRAGMENT_HEAD.pack(FRAGMENT, int(now * 1000))
     fits = len(frames) <= MAX_FRAMES and sum(map(len, frames)) <= MAX_FRAME_BYTES
     for message in [frames] if fits else [[frame] for frame in frames]:
-        yield from split(pack_full_column(message), head)
+        yield from split(pack_full_column(message), head, size)
 
 
 def encode_congestion(delay_seconds: float) -> bytes:

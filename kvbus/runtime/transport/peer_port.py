@@ -24,9 +24,8 @@ from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.sockets import Log, SocketSettings, has_message, open_socket, plain_send
-from kvbus.wire.fragments import FRAGMENT_BYTES
 from kvbus.wire.handshake import Handshake, Refusal
-from kvbus.wire.peer_fragments import FRAGMENT, IncomingFragments, fragments_of
+from kvbus.wire.peer_fragments import CONGESTION, FRAGMENT, FragmentSize, IncomingFragments, fragments_of
 from kvbus.wire.peer_frames import (
     DIVERGED,
     FENCED,
@@ -66,7 +65,17 @@ _UNKNOWN_PEER = "?"
 class PeerSocket:
     """This node's DEALER socket for one peer, and the dialer that keeps it connected."""
 
-    __slots__ = ("bytes_until_fragment", "connected", "dialer", "hello_at", "send", "socket", "up")
+    __slots__ = (
+        "bytes_until_fragment",
+        "connected",
+        "dialer",
+        "fragment_bytes",
+        "fragment_size",
+        "hello_at",
+        "send",
+        "socket",
+        "up",
+    )
 
     def __init__(self, socket: zmq.Socket[bytes], dialer: Dialer) -> None:
         self.socket = socket
@@ -77,6 +86,7 @@ class PeerSocket:
         self.hello_at = 0.0
         # It is infinite if the peer does not support fragments.
         self.bytes_until_fragment = inf
+        self.fragment_size, self.fragment_bytes = FragmentSize(), 0
 
 
 class PeerPort:
@@ -180,6 +190,8 @@ class PeerPort:
             else:
                 if kind == FRAGMENT and self._uses_fragments:
                     message = self._reassemble(sender, message[0])
+                elif kind == CONGESTION and (link := self.sockets.get(sender)) is not None:
+                    link.fragment_size.record_congestion()
                 for frame in message:
                     frames.append((sender, frame))
             if not has_message(self._router):
@@ -222,8 +234,9 @@ class PeerPort:
                     link.send(frame, _NOBLOCK_SNDMORE)
                 link.send(frames[-1], _NOBLOCK)
             else:
-                link.bytes_until_fragment = FRAGMENT_BYTES
-                for fragment in fragments_of(frames, monotonic()):
+                now, whole_bytes = monotonic(), link.fragment_bytes - link.bytes_until_fragment
+                link.bytes_until_fragment = link.fragment_bytes = link.fragment_size.choose(whole_bytes + size, now)
+                for fragment in fragments_of(frames, now, link.fragment_bytes):
                     link.send(fragment, _NOBLOCK)
         except zmq.ZMQError:
             self.dropped_messages_total += 1
@@ -321,6 +334,7 @@ class PeerPort:
         link.up = True
         # The first message is a fragment, so that the peer measures the transit time of the idle link.
         link.bytes_until_fragment = 0 if self._uses_fragments and hello and FRAGMENTS in hello.features else inf
+        link.fragment_size, link.fragment_bytes = FragmentSize(), 0
         self._changes.append((peer, True))
         if hello is not None:
             self._peer_epochs.append((peer, hello.epoch))

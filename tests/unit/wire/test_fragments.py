@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from kvbus.core.links import Links
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.fragments import FRAGMENT_BYTES, Reassembly, split
-from kvbus.wire.peer_fragments import FRAGMENT, IncomingFragments, decode_congestion, fragments_of
+from kvbus.wire.peer_fragments import FRAGMENT, FragmentSize, IncomingFragments, decode_congestion, fragments_of
 
 MESSAGE = bytes(range(256)) * 300
 
@@ -59,3 +59,20 @@ def test_congested_peer_is_responsive_until_the_reports_stop():
     assert links.delays == {1: 4.0}
     links.poll(3.0)
     assert (links.responsive(3.0), links.delays) == (0b01, {})
+
+
+def test_fragments_are_large_only_while_a_link_is_fast_and_not_congested():
+    size = FragmentSize()
+
+    def after_a_second(second, sent_bytes):
+        size.choose(sent_bytes, second + 0.5)
+        return size.choose(0, second + 1)
+
+    small = size.choose(0, 0)
+    assert after_a_second(0, 1 << 20) == small == FRAGMENT_BYTES
+    assert after_a_second(1, 8 << 20) > small
+    size.record_congestion()
+    assert size.choose(0, 2.1) == after_a_second(2, 8 << 20) == small
+    assert after_a_second(3, 8 << 20) > small
+    size.choose(8 << 20, 4.5)
+    assert size.choose(0, 60) == small
