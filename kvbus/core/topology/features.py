@@ -55,6 +55,7 @@ COPYSETS = "copysets"
 PRUNE_CLOCKS = "prune_clocks"
 EMPTY_PARTITIONS = "empty_partitions"
 RANGE_REPAIR = "range_repair"
+DIGEST_READS = "digest_reads"
 SHORT_RECEIPTS = "short_receipts"
 CLUSTER_TIME = "cluster_time"
 SWITCH_MODE = "switch_mode"
@@ -89,6 +90,7 @@ FEATURES: dict[str, Feature] = {
     PRUNE_CLOCKS: Feature(),
     EMPTY_PARTITIONS: Feature(),
     RANGE_REPAIR: Feature(),
+    DIGEST_READS: Feature(),
     SHORT_RECEIPTS: Feature(),
     CLUSTER_TIME: Feature(),
     SWITCH_MODE: Feature(),

@@ -34,6 +34,8 @@ _SETS, _EXPIRING, _TOUCHED = "set-", "expiring-", "touched-"
 _SHARED_SETS = _LOCKS = 3
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 _PADDING = b"|"
+_LARGE_INTERVAL, _LARGE_BYTES = 8, 10_000
+"""Every eighth put has a value of up to 10 KB."""
 _BATCH_KEYS = 50
 _RECENT_KEYS = 10
 
@@ -183,7 +185,11 @@ class Items:
         key = self._new_key(WATCHED_PREFIX, element)
         if ttl:
             self._long_lived.add(key)
-        self._add(key, element, element.encode(), ttl)
+        value = element.encode()
+        if self._count % _LARGE_INTERVAL == 0:
+            padding = Random(self._count)
+            value += _PADDING + padding.randbytes(padding.randrange(_LARGE_BYTES))
+        self._add(key, element, value, ttl)
 
     def _acquire_lock(self) -> None:
         """Try to take one of a few locks for an hour. No holder releases its lock, so each is acquired only once."""

@@ -79,8 +79,8 @@ def test_matching_digest_skips_the_merge(count: int) -> None:
         assert {len(spans(record)) for _, record in world.engines[2].scan(*ALL)} == {2}
 
 
-@pytest.mark.parametrize("count", [1, 20])
-def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None:
+@pytest.mark.parametrize(("count", "digests"), [(1, 0), (20, 2)])
+def test_coordinator_sends_a_matching_digest_with_many_records(count: int, digests: int) -> None:
     world = Bench(3)
     matched = 0
 
@@ -100,7 +100,7 @@ def test_coordinator_sends_a_digest_that_matches_the_replica(count: int) -> None
     world.time.run(1)
     world.send_together(0, [{"op": "put", "key": b"0", "value": value, "ctx": b""} for value in (b"c", b"d")])
     world.time.run(1)
-    assert matched == 3
+    assert matched == digests
     for node in range(3):
         assert sorted(world.ask(node, "get", key=b"0", r=1)["values"]) == [b"b", b"c", b"d"]
 

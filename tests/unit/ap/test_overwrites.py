@@ -20,6 +20,7 @@ from kvbus_modes.ap.versions.record import (
     encode_record,
 )
 from kvbus_modes.ap.versions.siblings import MAX_COUNTER, EpochLease
+from kvbus_modes.ap.versions.version_vectors import VECTOR_HEADS
 
 SERVER = 1
 FLOOR, NEXT_EPOCH = 4, 7
@@ -169,3 +170,20 @@ def test_column_of_simple_records_is_validated_in_every_byte(seed: int) -> None:
                 for record in records:
                     assert decode_record(record)[0].value is not None
     assert refused > 6000
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_column_of_records_with_several_actors_is_validated_in_every_byte(seed: int) -> None:
+    random, accepted = Random(seed), 0
+    for _ in range(4000):
+        entries = [(server, random.randint(0, 2), random.randint(1, 3)) for server in range(3)]
+        context = VECTOR_HEADS[65] + b"".join(ENTRY.pack(*each) for each in entries)
+        server, epoch, counter = random.choice(entries)
+        record = encode_one(ENTRY.pack(server, epoch, counter + 1), context, 6, None, b"v")
+        assert all_simple([record] * 3)
+        odd = bytearray(record)
+        odd[random.randrange(len(odd))] = random.choice([0, 1, 2, 3, 255])
+        if all_simple([record, bytes(odd), record]):
+            accepted += 1
+            decode_record(bytes(odd))
+    assert 0 < accepted < 4000

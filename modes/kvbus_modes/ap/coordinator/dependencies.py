@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
-from kvbus.core.types import BatchId
+from kvbus.core.types import BatchId, NodeIndex
 from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.deadline_timer import DeadlineTimer
 from kvbus_modes.ap.replica.corrupt_records import CorruptionRepairer
@@ -35,10 +35,11 @@ class LocalData:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class BatchEnv:
-    """The services for a batch in flight: a new id, the peer links, the timer, the client replies and the metrics."""
+    """The services for a batch in flight, such as a new id, the peer links, the timer and the client replies."""
 
     new_batch_id: Callable[[], BatchId]
     links: Links
     deadline_timer: DeadlineTimer
     replies: Replies
     metrics: Metrics
+    peer_supports: Callable[[NodeIndex, str], bool]

@@ -1,7 +1,8 @@
 """The coordinator of gets: quorum reads with hedging and read repair.
 
 The coordinator queries as many replicas as the quorum needs and merges their responses. If a replica is unreachable or
-slow, the coordinator queries an additional replica (a *hedged* request).
+slow, the coordinator queries an additional replica (a *hedged* request). If the coordinator has large records itself,
+it sends their digest, and a replica responds with its own records only if they differ.
 
 A response may be truncated, because the size of a frame is limited. Keys beyond the end of the shortest response count
 as unread. A batch can hold the keys of several client requests (*calls*). If a response reaches its size limit in
@@ -17,11 +18,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from kvbus.core.columns import pack_full_column
+from kvbus.core.columns import pack_column, pack_full_column
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
+from kvbus.core.topology.features import DIGEST_READS
 from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import (
     Corrupt,
@@ -39,6 +41,7 @@ from kvbus_modes.ap.coordinator.replies import note_ttls
 from kvbus_modes.ap.coordinator.sloppy_quorum import includes_owner, no_owner_error
 from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
 from kvbus_modes.ap.frames import (
+    COMPARE,
     EXPLAIN,
     NO_DIGEST,
     READ,
@@ -46,6 +49,7 @@ from kvbus_modes.ap.frames import (
     UNREADABLE,
     WRITE,
     fitting_prefix,
+    read_digest,
     write_payload,
 )
 from kvbus_modes.ap.replica.ownership import mark_unreadable
@@ -58,6 +62,8 @@ from kvbus_modes.ap.versions.typed_reads import read_typed
 Records = list[bytes | None]
 _PROMPT_SECONDS = 0.1
 """A read waits longer than this for one replica only if the next replica is about as slow."""
+_MIN_COMPARED_BYTES = 1024
+"""From this size of the local response on, hashing it costs less than receiving the same records from a peer."""
 
 
 class ReadBatch(Batch):
@@ -65,10 +71,21 @@ class ReadBatch(Batch):
 
     ``unqueried`` lists the replicas that have not been queried yet, with the best one last. ``sent_at`` holds the time
     at which each peer was queried. ``unsynced`` holds the local replica's response while it waits for the commit
-    log.
+    log. ``digest`` describes the local replica's response, and is empty unless peers should compare it with theirs.
     """
 
-    __slots__ = ("hedge_at", "keys", "keyspace", "paths", "responses", "sent_at", "unqueried", "unreadable", "unsynced")
+    __slots__ = (
+        "digest",
+        "hedge_at",
+        "keys",
+        "keyspace",
+        "paths",
+        "responses",
+        "sent_at",
+        "unqueried",
+        "unreadable",
+        "unsynced",
+    )
 
     def __init__(
         self, id: BatchId, located: Located, requirement: Requirement, now: float, *, keyspace: Keyspace
@@ -79,7 +96,7 @@ class ReadBatch(Batch):
         self.responses: dict[NodeIndex, Records] = {}
         self.sent_at: dict[NodeIndex, float] = {}
         self.unqueried: list[NodeIndex] = []
-        self.hedge_at = now
+        self.hedge_at, self.digest = now, b""
         self.unreadable: NodeMask = 0
         self.unsynced: Records | None = None
         # Maps each replica to the storage structures that it searched for the first key. Used only for ``explain``.
@@ -160,6 +177,7 @@ class ReadCoordinator:
         self._replies = env.replies
         self._deadline_timer = env.deadline_timer
         self._metrics = env.metrics
+        self._peer_supports = env.peer_supports
         self._ownership = local.ownership
         self._explain = explain
         self._on_touch_read = on_touch_read
@@ -227,6 +245,12 @@ class ReadCoordinator:
         self._check_quorum(batch, now, wall_ms, out)
         if not is_valid:
             raise PeerProtocolError("a READ_ANSWER must hold valid records, at least one and no more than requested")
+
+    def on_equal_response(self, node: NodeIndex, batch_id: BatchId, now: float, wall_ms: int, out: Effects) -> None:
+        """Handle the response of a replica that has the same records as this node. See :meth:`on_response`."""
+        if (batch := self.in_flight.get(batch_id)) is not None:
+            records = batch.responses.get(self._me, []) if batch.digest else []
+            self.on_response(node, batch_id, records, False, now, wall_ms, out)
 
     def record_read_path(self, node: NodeIndex, batch_id: BatchId, path: Mapping[str, object]) -> None:
         """Record which storage structures ``node`` searched, if the batch requested ``explain``."""
@@ -296,9 +320,11 @@ class ReadCoordinator:
         batch.awaited |= 1 << node
         if node != self._me:
             batch.sent_at[node] = now
-            flags = EXPLAIN if batch.columns.options.explain else 0
+            flags, body = EXPLAIN if batch.columns.options.explain else 0, pack_full_column(batch.keys)
+            if batch.digest and not flags and self._peer_supports(node, DIGEST_READS):
+                flags, body = COMPARE, body + batch.digest
             head = pack_head(READ, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
-            out.send_peer(node, head + pack_full_column(batch.keys))
+            out.send_peer(node, head + body)
             self._links.sent(node, now)
             # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
             self._schedule_hedge(batch, node if batch.unsynced is None else self._me, now)
@@ -332,6 +358,9 @@ class ReadCoordinator:
         if unsynced is None:
             batch.mark_answered(node)
             batch.responses[node] = records
+            is_large = _MIN_COMPARED_BYTES <= sum(map(len, filter(None, records))) <= READ_ANSWER_BYTES
+            if is_large and not batch.is_met():
+                batch.digest = read_digest(pack_column(records))
             return True
         batch.unsynced = records
         self._replica.when_durable(unsynced, partial(self._on_local_durable, batch, records, wall_ms))

@@ -36,6 +36,7 @@ from kvbus_modes.ap.frames import COUNTS, NO_DIGEST, PASS_ON, WRITE, write_diges
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
 from kvbus_modes.ap.versions.incoming import all_valid
+from kvbus_modes.ap.versions.overwrites import MANY
 from kvbus_modes.ap.versions.siblings import merge
 
 _NOTHING_TO_DELETE = (
@@ -46,7 +47,8 @@ _NOTHING_TO_DELETE = (
 _MAY_APPLY = "the write may still be applied"
 _REJECTED = ", because a node's record of the key is corrupt or being rebuilt, or its disk is full"
 
-
+_MAX_DIGESTED_BYTES = 2048
+"""A digest spares the replicas from comparing contexts, which costs less than hashing for few or larger records."""
 _MAX_CONTESTED_KEYS = 1 << 16
 
 
@@ -259,8 +261,9 @@ class WriteCoordinator:
         batch.awaited, batch.lost = awaited, replicas.mask ^ awaited
         self.in_flight[batch.id] = batch
         self._deadline_timer.wake_by(batch.deadline)
-        digest = NO_DIGEST if rows.previous is None else write_digest(payload, rows.previous)
-        self._send(batch, COUNTS | rules.flags(versions), digest + payload, now, out)
+        has_digest = len(keys) >= MANY and len(payload) <= _MAX_DIGESTED_BYTES * len(keys)
+        digest = write_digest(payload, rows.previous) if has_digest and rows.previous else NO_DIGEST
+        self._send(batch, COUNTS | rules.flags(versions), digest, payload, now, out)
         if is_rebuilding and (uncounted := rules.uncounted_while_rebuilding(versions, requirement)):
             batch.split_failed(uncounted)
             for straggler in batch.stragglers.values():
@@ -272,16 +275,22 @@ class WriteCoordinator:
             if batch.awaited & peers & self._links.responsive(now) and not requirement.met_by(self._my_bit):
                 out.unhurried_lsn = lsn
 
-    def _send(self, batch: WriteBatch, flags: int, body: bytes, now: float, out: Effects) -> None:
+    def _send(self, batch: WriteBatch, flags: int, digest: bytes, payload: bytes, now: float, out: Effects) -> None:
         replicas, space, links = batch.replicas, batch.keyspace.space, self._links
-        frame = relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + body
+        frame = relayed = (
+            pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags) + digest + payload
+        )
         relays = 0
         if len(replicas.dc_masks) > 1 and (
             relays := self._relays.choose(
                 batch, batch.versions.located.engine_keys, self._possibly_newer_nodes(batch), now
             )
         ):
-            relayed = pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON) + body
+            relayed = (
+                pack_head(WRITE, space=space, batch=batch.id, epoch=replicas.epoch, flags=flags | PASS_ON)
+                + digest
+                + payload
+            )
         peers = batch.awaited & ~self._my_bit
         for node in replicas.nodes:
             if peers >> node & 1:

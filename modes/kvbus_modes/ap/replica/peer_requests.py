@@ -113,7 +113,10 @@ class PeerRequestHandler:
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        keys, path = frames.decode_keys(frame), b""
+        digest = path = b""
+        if head.flags & frames.COMPARE:
+            frame, digest = frame[: -frames.DIGEST_BYTES], frame[-frames.DIGEST_BYTES :]
+        keys = frames.decode_keys(frame)
         flags = head.flags & frames.EXPLAIN if keys else 0
         if flags:
             try:
@@ -127,9 +130,12 @@ class PeerRequestHandler:
             records, flags = mark_unreadable(records, fenced), flags | frames.MOVES
         if self._replica.is_rebuilding:
             flags |= frames.MOVES
+        column = pack_column(frames.fitting_prefix(records))
+        if digest and not flags and digest == frames.read_digest(column):
+            column, flags = b"", frames.COMPARE
         response = (
             pack_head(frames.READ_ANSWER, space=0, batch=head.batch, epoch=self._topology.epoch, flags=flags)
-            + pack_column(frames.fitting_prefix(records))
+            + column
             + path
         )
         # A READ without keys is a probe. It waits for all writes, so that its response shows that the disk works.

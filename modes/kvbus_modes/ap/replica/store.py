@@ -28,7 +28,6 @@ from kvbus_modes.ap.replica.unsynced_keys import UnsyncedKeys
 from kvbus_modes.ap.versions.context import Dot
 from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted, may_die
 from kvbus_modes.ap.versions.incoming import accept, check_all
-from kvbus_modes.ap.versions.overwrites import MANY, can_replace
 from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
 from kvbus_modes.ap.versions.record import since, spans
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
@@ -323,12 +322,11 @@ class Replica:
         if self.reserve.checks_writes and not self.reserve.admit(len(payload), WriteKind.REPLICATED_DATA):
             return self._merge_without_room(keys, records, current, out)
         extra_siblings: ExtraSiblings = {}
-        if len(records) >= MANY or not all(map(can_replace, records, current)):
-            if not any(current) or digest == write_digest(payload, current):
-                check_all(records)
-            elif (merged := list(map(accept, records, current))) != records:
-                extra_siblings = _extra_siblings(keys, merged, records)
-                records, payload = merged, write_payload(keys, merged)
+        if not any(current) or (digest != NO_DIGEST and digest == write_digest(payload, current)):
+            check_all(records)
+        elif (merged := list(map(accept, records, current))) != records:
+            extra_siblings = _extra_siblings(keys, merged, records)
+            records, payload = merged, write_payload(keys, merged)
         if self._epoch_lease.purge_marker:
             note_stored(self._epoch_lease, records, current)
         return self.store(keys, records, payload, current, out), extra_siblings

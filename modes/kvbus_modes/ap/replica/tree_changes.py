@@ -80,20 +80,18 @@ class ChangeTracker:
         if self.cursors:
             for prefix in self.cursors.keys() & map(_prefix_of, keys):
                 del self.cursors[prefix]
-        self.written.update(map(_prefix_of, keys))
+        self.written.update(prefixes := [*map(_prefix_of, keys)])
         if not self.tracked_trees:
             return
-        checks_clocks = new and may_be_prunable(new, self.prunable_actors)
-        for key, before, after in zip(keys, old, new or repeat(None), strict=False):
-            tracked = self.tracked_trees.get(_prefix_of(key))
-            if tracked is None or key >= tracked.reached:
-                continue
-            tree = tracked.tree
-            tree.replace(key, before, after)
-            if tree.overwrites > _MIN_HOT_OVERWRITES and tree.overwrites > tree.keys // 2 and tracked.is_complete:
-                self.discard_tree(_prefix_of(key))
-            if checks_clocks and after:
-                self.note_prunable(keys_to_prune([(key, after)], self.prunable_actors))
+        if new and may_be_prunable(new, self.prunable_actors):
+            self.note_prunable(keys_to_prune(zip(keys, new, strict=True), self.prunable_actors))
+        trees = map(self.tracked_trees.get, prefixes)
+        for tracked, key, before, after in zip(trees, keys, old, new or repeat(None), strict=False):
+            if tracked is not None and key < tracked.reached:
+                tree = tracked.tree
+                tree.replace(key, before, after)
+                if tree.overwrites > _MIN_HOT_OVERWRITES and tree.overwrites > tree.keys // 2 and tracked.is_complete:
+                    self.discard_tree(_prefix_of(key))
 
     def record_load(self, prefix: bytes, loaded: Tree, hidden: Pairs) -> None:
         """Note that a partition has gained the records of the tree ``loaded``, except for the ``hidden`` ones."""

@@ -1,11 +1,10 @@
 """Fast paths for batches of simple overwrites.
 
-A *simple overwrite* is a write that has seen all stored versions and comes from the actor that wrote last. If a client
-reads before it writes, nearly all its puts are simple overwrites. So are the records that the coordinator then sends to
-the other replicas.
+A *simple overwrite* is a write that has seen the only stored version, and whose coordinator has written the key
+before. Nearly all puts are simple overwrites. So are the records that the coordinator then sends to the other replicas.
 
-Neither the put nor that record needs decoding. The request's context is the stored context with one entry advanced to
-the stored dot, which a comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`.
+Neither the put nor that record needs decoding. The new context is the stored context with one entry advanced to the
+stored dot, which a comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`.
 The unit tests compare the fast paths with the general ones.
 
 The terms *dot*, *actor* and *context* are defined in :mod:`context`, and *lease* in :mod:`siblings`.
@@ -15,11 +14,13 @@ Source: RECORD.md, "Record" and "Context".
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import gt, itemgetter
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from itertools import compress, pairwise, repeat
+from operator import eq, ge, itemgetter, lt, sub
 from struct import Struct, pack
 
-from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY, ENTRY_BYTES, MAX_COUNTER, VECTOR_OF_ONE
+from kvbus_modes.ap.versions.context import ENTRY, ENTRY_BYTES, MAX_COUNTER, VECTOR_OF_ONE
 from kvbus_modes.ap.versions.record import (
     DOT_BEGIN,
     DOT_END,
@@ -32,72 +33,79 @@ from kvbus_modes.ap.versions.record import (
     VALUE,
 )
 from kvbus_modes.ap.versions.siblings import EpochLease, joined_vector
+from kvbus_modes.ap.versions.version_vectors import VECTOR_HEADS
 
 _HEAD_BYTES = len(VECTOR_OF_ONE)
 _AFTER_EXPIRY = ONE_BYTES + EXPIRY_BYTES
-_ONE_ENTRY_BYTES = _HEAD_BYTES + ENTRY_BYTES
-_MAX_ACTORS = 8
-_VECTOR_HEADS = {
-    _HEAD_BYTES + count * ENTRY_BYTES: VECTOR_OF_ONE[:1] + count.to_bytes(4, "little")
-    for count in range(1, _MAX_ACTORS + 1)
-}
-"""Maps the length of a context to the header that it has if it is a plain version vector."""
+_Column = tuple[int, ...]
+_WATERMARK = MAX_COUNTER.to_bytes(8, "little")
 
-_peek = Struct("<3sIQQ8xBI4x5sIQQ").unpack_from
-"""Unpacks a single-sibling record's header, server, epoch, counter, flags and context length.
-
-It then unpacks the context's header, server, epoch and counter, assuming that the context is one vector entry.
-"""
+_peek = Struct("<3sIQQ8xBI").unpack_from
+"""Unpacks a single-sibling record's header, server, epoch, counter, flags and context length."""
+_head = Struct("<3s12sQ8xBII").unpack_from
+"""Like ``_peek``, but the actor is bytes, and the value length follows."""
 _peek_new = Struct("<3s12sQ8x5sI5s12sQ").unpack_from
-"""Like ``_peek``, but it also unpacks the value length. Each actor is bytes, and so are flags plus context length."""
+"""Unpacks the header, the dot, the flags plus context length, the value length and a context of one entry."""
 _peek_old = Struct("<3s12sQ8x5s4x5s").unpack_from
 """Like ``_peek_new``, but without the value length and the context's entry."""
-_LIVE_WITH_ONE_ENTRY = bytes((VALUE,)) + _ONE_ENTRY_BYTES.to_bytes(4, "little")
-_PEEK_BYTES = ONE_BYTES + _ONE_ENTRY_BYTES
-_head = Struct("<3s12sQ8xBII").unpack_from
+_LIVE_WITH_ONE_ENTRY = bytes((VALUE,)) + (_HEAD_BYTES + ENTRY_BYTES).to_bytes(4, "little")
+_PEEK_BYTES = ONE_BYTES + _HEAD_BYTES + ENTRY_BYTES
 _pack = Struct("<3sIQQQBII").pack
-_actor = Struct("<IQ").unpack
-
+_actor, _actor_entry = Struct("<IQ").unpack, Struct("<12sQ").pack
+_entry, _entry_at = ENTRY.pack, ENTRY.unpack_from
 
 MANY = 16
 """With at least this many records, :func:`all_simple` is cheaper than checking the records one by one."""
 
-_FIXED = [
-    (begin + at, bytes((byte,)))
-    for begin, expected in (
-        (0, ONE_SIBLING),
-        (DOT_END + 8, _LIVE_WITH_ONE_ENTRY),
-        (ONE_BYTES, VECTOR_OF_ONE),
-    )
-    for at, byte in enumerate(expected)
-]
-"""The (offset, byte) pairs common to all records with one value, no TTL and a context of one vector entry."""
-_VALUE_BYTES_AT = ONE_BYTES - 4
-_front = itemgetter(slice(0, _PEEK_BYTES))
-_counters = Struct("<15xQ34xQ").iter_unpack
-"""Unpacks the dot's counter and the context's counter from each of the concatenated record prefixes."""
+_FLAGS_AT, _CONTEXT_BYTES_AT, _VALUE_BYTES_AT = DOT_END + 8, ONE_BYTES - 8, ONE_BYTES - 4
 
 
 def all_simple(records: Sequence[bytes]) -> bool:
-    """Return True if each record is a canonical live version whose context is one entry with a lower counter.
+    """Return True if each record is a canonical live version without a TTL, and all have equally long vectors.
 
     A result of False does not mean that a record is invalid. For speed, the first bytes of all records are
-    concatenated, and one strided slice checks the same offset in every record. This takes 0.2 µs per record for
-    hundreds of records.
+    concatenated, and each rule is checked for all records in one pass of compiled code.
     """
-    count = len(records)
-    fronts = b"".join(map(_front, records))
-    if not count or len(fronts) != count * _PEEK_BYTES:
+    count, size = (
+        len(records),
+        int.from_bytes(records[0][_CONTEXT_BYTES_AT:_VALUE_BYTES_AT], "little") if records else 0,
+    )
+    if size not in VECTOR_HEADS:
         return False
-    for at, byte in _FIXED:
-        if fronts[at::_PEEK_BYTES] != byte * count:
-            return False
-    value_bytes = pack(f"<{count}I", *[len(record) - _PEEK_BYTES for record in records])
-    for at in range(4):
-        if fronts[_VALUE_BYTES_AT + at :: _PEEK_BYTES] != value_bytes[at::4]:
-            return False
-    counters, seen = zip(*_counters(fronts), strict=True)
-    return min(seen) > 0 and all(map(gt, counters, seen))
+    front_bytes, (fixed, unpack_entries) = ONE_BYTES + size, _layout(size)
+    fronts = b"".join(map(itemgetter(slice(front_bytes)), records))
+    if len(fronts) != count * front_bytes or any(fronts[at::front_bytes] != byte * count for at, byte in fixed):
+        return False
+    value_bytes = pack(f"<{count}I", *map(sub, map(len, records), repeat(front_bytes)))
+    if any(fronts[_VALUE_BYTES_AT + at :: front_bytes] != value_bytes[at::4] for at in range(4)):
+        return False
+    return _are_canonical(*zip(*unpack_entries(fronts), strict=True))
+
+
+@cache
+def _layout(size: int) -> tuple[list[tuple[int, bytes]], Callable[[bytes], Iterator[tuple[int, ...]]]]:
+    """Return the offsets and values of the fixed bytes for a vector of ``size`` bytes, and a decoder of the entries."""
+    parts = {0: ONE_SIBLING, _FLAGS_AT: bytes((VALUE,)) + size.to_bytes(4, "little"), ONE_BYTES: VECTOR_HEADS[size]}
+    fixed = [(begin + at, bytes((byte,))) for begin, part in parts.items() for at, byte in enumerate(part)]
+    entries = "I8xQ" * (size // ENTRY_BYTES)
+    return fixed, Struct(f"<{DOT_BEGIN}xI8xQ{ONE_BYTES - DOT_END + _HEAD_BYTES}x{entries}").iter_unpack
+
+
+def _are_canonical(servers: _Column, counters: _Column, *entries: _Column) -> bool:
+    """Return whether each vector ascends by server, has no watermark and lacks its record's dot.
+
+    The first two columns have the records' dots, and each further pair has one entry of their vectors.
+    """
+    seen_servers, seen_counters = entries[0::2], entries[1::2]
+    if not min(counters) or not all(min(each) > 0 and max(each) < MAX_COUNTER for each in seen_counters):
+        return False
+    if not all(all(map(lt, lower, higher)) for lower, higher in pairwise(seen_servers)):
+        return False
+    # The epochs are not compared, so a vector with another epoch of the dot's server is left to the general check.
+    return not any(
+        any(compress(map(ge, seen, counters), map(eq, seen_by, servers)))
+        for seen_by, seen in zip(seen_servers, seen_counters, strict=True)
+    )
 
 
 def overwrite(
@@ -115,42 +123,32 @@ def overwrite(
     writes that are not simple overwrites. The records returned for those writes are empty.
     """
     server, floor, next_epoch = lease.server, lease.floor, lease.next_epoch
-    server_bytes = server.to_bytes(4, "little")
+    low_byte = server & 0xFF
     expiry = b"" if expiry_ms is None else EXPIRY.pack(expiry_ms)
     live = VALUE if expiry_ms is None else EXPIRING
     records: list[bytes] = []
     tokens: list[bytes | None] = []
     others: list[int] = []
     for current, context, value in zip(currents, contexts, values, strict=True):
-        if current is not None and context != b"" and len(current) >= _PEEK_BYTES and not (value is None and expiry):
-            head, last_server, epoch, counter, flags, stored, seen_head, seen_server, seen_epoch, seen = _peek(current)
-            if head == ONE_SIBLING and last_server == server and floor <= epoch < next_epoch and counter < MAX_COUNTER:
-                usual_context = None
-                if (
-                    seen_epoch == epoch
-                    and seen_server == server
-                    and stored == _ONE_ENTRY_BYTES
-                    and flags != EXPIRING
-                    and seen_head == VECTOR_OF_ONE
-                ):
-                    usual_context = VECTOR_OF_ONE + current[DOT_BEGIN:DOT_END]
-                if context is None:
-                    context = (seen == counter - 1 and usual_context) or joined_vector(current) or b""
-                if context == usual_context:
-                    before, after = VECTOR_OF_ONE, b""
-                else:
-                    at = _advanced_entry_at(current, flags, stored, context)
-                    before, after = context[:at], context[at + ENTRY_BYTES :]
-                    if at < 0 or after.startswith(server_bytes):
-                        before = b""
-                if before:
-                    size = len(context)
+        if current is not None and len(current) > ONE_BYTES and not (value is None and expiry):
+            head, last_server, epoch, counter, flags, size = _peek(current)
+            begin = _AFTER_EXPIRY if flags == EXPIRING else ONE_BYTES
+            before, found, after = current[begin : begin + size].partition(_entry(last_server, epoch, counter - 1))
+            seen = before + current[DOT_BEGIN:DOT_END] + after
+            is_vector = found and before[:_HEAD_BYTES] == VECTOR_HEADS.get(size) and not len(after) % ENTRY_BYTES
+            if is_vector and head == ONE_SIBLING and (context is None or context == seen):
+                if last_server != server or after:
+                    # Entries ascend by server and epoch, so a server's last entry is its newest.
+                    at = _HEAD_BYTES + ENTRY_BYTES * max(seen[_HEAD_BYTES::ENTRY_BYTES].rfind(low_byte), 0)
+                    last_server, epoch, counter = _entry_at(seen, at)
+                    before, after = seen[:at], seen[at + ENTRY_BYTES :]
+                if last_server == server and floor <= epoch < next_epoch and counter < MAX_COUNTER:
                     if value is None:
                         fixed = _pack(ONE_SIBLING, server, epoch, counter + 1, timestamp, TOMBSTONE, size, 0)
-                        records.append(fixed + context)
+                        records.append(fixed + seen)
                     else:
                         fixed = _pack(ONE_SIBLING, server, epoch, counter + 1, timestamp, live, size, len(value))
-                        records.append(fixed + expiry + context + value if expiry else fixed + context + value)
+                        records.append(fixed + expiry + seen + value)
                     tokens.append(before + fixed[DOT_BEGIN:DOT_END] + after)
                     continue
         others.append(len(records))
@@ -165,6 +163,7 @@ def can_replace(record: bytes, current: bytes | None) -> bool:
     This holds for a simple overwrite. If there is no local record, it also holds for a single-sibling record whose
     context is empty or a vector of a few actors. If the result is False, the record may be valid or malformed.
     """
+    # A key that only one node writes needs the fewest comparisons.
     if current is not None and (size := len(record)) >= _PEEK_BYTES <= len(current):
         head, actor, counter, shape, value_bytes, context_head, seen_actor, seen = _peek_new(record)
         if (
@@ -200,34 +199,15 @@ def _can_replace(record: bytes, current: bytes | None) -> bool:
     if len(current) < ONE_BYTES:
         # The local record has no siblings.
         return False
-    # The new dot cannot be in the local context, whose entry for the same actor is below the local dot.
-    head, last_actor, last_counter, flags, stored, _ = _head(current)
-    if head != ONE_SIBLING or actor != last_actor or counter <= last_counter:
-        return False
-    return _advanced_entry_at(current, flags, stored, context) >= 0
-
-
-def _advanced_entry_at(current: bytes, flags: int, stored: int, context: bytes) -> int:
-    """Return the offset of ``current``'s dot in ``context``.
-
-    Return -1 if the dot is not there, or if the rest of ``context`` differs from the context stored in ``current``.
-    ``flags`` and ``stored`` are the flags and the context length of ``current``'s sibling.
-    """
-    size = len(context)
-    head = _VECTOR_HEADS.get(size)
-    at = context.find(current[DOT_BEGIN:DOT_END], _HEAD_BYTES)
-    if head is None or at < 0 or (at - _HEAD_BYTES) % ENTRY_BYTES or not context.startswith(head):
-        return -1
-    if stored != size:
-        return at if not stored and size == _ONE_ENTRY_BYTES else -1
-    begin, end = _AFTER_EXPIRY if flags == EXPIRING else ONE_BYTES, at + ENTRY_BYTES
-    same = current.startswith(context[: at + ACTOR_BYTES], begin) and current.startswith(context[end:], begin + end)
-    return at if same else -1
+    # A context that is derived from the local record is canonical. It lacks the new dot if it has the entry before that
+    # dot, unless a watermark covers the dot.
+    at = context.find(_actor_entry(actor, counter - 1)) if counter > 1 else -1
+    return at % ENTRY_BYTES == _HEAD_BYTES and context == joined_vector(current) and _WATERMARK not in context
 
 
 def _is_vector_without(context: bytes, actor: bytes, counter: int) -> bool:
     """Return whether ``context`` is a short canonical vector that does not contain the dot ``(actor, counter)``."""
-    head = _VECTOR_HEADS.get(len(context))
+    head = VECTOR_HEADS.get(len(context))
     if head is None or not context.startswith(head):
         return False
     last, own = (-1, -1), _actor(actor)

@@ -60,7 +60,7 @@ from kvbus_modes.ap.versions.record import (
     precedence,
     spans,
 )
-from kvbus_modes.ap.versions.version_vectors import counter_at, newest_epoch, own_entry_at, with_next
+from kvbus_modes.ap.versions.version_vectors import VECTOR_HEADS, counter_at, newest_epoch, own_entry_at, with_next
 
 LOGICAL_BITS = 16
 """The number of low bits of a timestamp that hold a counter. The high bits hold Unix time in milliseconds."""
@@ -74,12 +74,13 @@ Larger siblings may not fit in a reply, and a client that cannot read them canno
 _peek = Struct("<3x12sQ8xBI").unpack_from
 """Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
 
-_peek_usual = Struct("<3s12sQ8xBI4x5s12sQ").unpack_from
-"""Like ``_peek``, but also unpacks the record's header and the header, actor and counter of a one-entry context."""
+_peek_usual = Struct("<3s12sQ8xBI").unpack_from
+"""Like ``_peek``, but also unpacks the record's header."""
+_entry = Struct("<12sQ").pack
 
 _AFTER_EXPIRY = ONE_BYTES + EXPIRY_BYTES
-_ONE_ENTRY_CONTEXT_BYTES = len(VECTOR_OF_ONE) + ENTRY_BYTES
-_USUAL_BYTES = ONE_BYTES + _ONE_ENTRY_CONTEXT_BYTES
+_HEAD_BYTES = len(VECTOR_OF_ONE)
+_USUAL_BYTES = ONE_BYTES + _HEAD_BYTES + ENTRY_BYTES
 
 
 class EpochsExhausted(KvbusError):
@@ -266,24 +267,19 @@ def read_column(
             contexts.append(b"")
             continue
         if len(record) >= _USUAL_BYTES:
-            head, last, counter, flags, size, seen_head, seen_last, seen = _peek_usual(record)
-            if (
-                seen_last == last
-                and seen == counter - 1
-                and not flags
-                and size == _ONE_ENTRY_CONTEXT_BYTES
-                and seen_head == VECTOR_OF_ONE
-                and head == ONE_SIBLING
-            ):
-                values.append([record[_USUAL_BYTES:]])
-                contexts.append(VECTOR_OF_ONE + record[DOT_BEGIN:DOT_END])
+            head, actor, counter, flags, size = _peek_usual(record)
+            before, found, after = record[ONE_BYTES : ONE_BYTES + size].partition(_entry(actor, counter - 1))
+            is_vector = found and before[:_HEAD_BYTES] == VECTOR_HEADS.get(size) and not len(after) % ENTRY_BYTES
+            if is_vector and not flags and head == ONE_SIBLING:
+                values.append([record[ONE_BYTES + size :]])
+                contexts.append(before + record[DOT_BEGIN:DOT_END] + after)
                 continue
         if not record.startswith(ONE_SIBLING):
             live_values, context = _read_any(record, wall_ms, newest)
             values.append(live_values)
             contexts.append(context)
             continue
-        actor, counter, flags, size = _peek(record)
+        _, counter, flags, size = _peek(record)
         begin = ONE_BYTES
         if not flags:
             values.append([record[begin + size :]])
@@ -295,10 +291,6 @@ def read_column(
             begin = _AFTER_EXPIRY
         if not size:
             contexts.append((VECTOR_OF_ONE if counter == 1 else SINGLE_DOT) + record[DOT_BEGIN:DOT_END])
-        elif size == _ONE_ENTRY_CONTEXT_BYTES and record.startswith(
-            VECTOR_OF_ONE + actor + (counter - 1).to_bytes(8, "little"), begin
-        ):
-            contexts.append(VECTOR_OF_ONE + record[DOT_BEGIN:DOT_END])
         else:
             vector = with_next(record[begin : begin + size], record[DOT_BEGIN:DOT_END])
             contexts.append(vector or _joined(record).to_bytes())

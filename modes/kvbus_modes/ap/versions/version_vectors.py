@@ -17,6 +17,12 @@ _count = Struct("<xI").unpack_from
 _counter = Struct("<Q").unpack_from
 _epoch = Struct("<4xQ").unpack_from
 _actor = Struct("<IQ").unpack_from
+_MAX_ACTORS = 8
+VECTOR_HEADS = {
+    _HEAD_BYTES + count * ENTRY_BYTES: VECTOR_OF_ONE[:1] + count.to_bytes(4, "little")
+    for count in range(1, _MAX_ACTORS + 1)
+}
+"""Maps the length of a context to the header that it has if it is a short version vector."""
 
 
 def entry_at(context: bytes, prefix: bytes) -> int:
@@ -42,8 +48,8 @@ def with_next(context: bytes, dot: bytes) -> bytes | None:
         return None
     encoded_actor, counter = _ENTRY.unpack(dot)
     if counter > 1:
-        at = entry_at(context, _ENTRY.pack(encoded_actor, counter - 1))
-        return None if at < 0 else context[:at] + dot + context[at + ENTRY_BYTES :]
+        before, found, after = context.partition(_ENTRY.pack(encoded_actor, counter - 1))
+        return before + dot + after if found and not len(after) % ENTRY_BYTES else None
     if not counter or entry_at(context, encoded_actor) >= 0:
         return None
     actor, at = _actor(dot), _HEAD_BYTES
