@@ -43,7 +43,9 @@ class Measurement:
         return ", ".join([f"{self.seconds:.0f} s", *parts, f"{self.failures.total()} failed"])
 
 
-def under_load(addresses: Sequence[str], request: Request, work: Callable[[], object]) -> Measurement:
+def under_load(
+    addresses: Sequence[str], request: Request, work: Callable[[], object], rate: float = RATE
+) -> Measurement:
     """Start requests at random times, without waiting for earlier ones, until ``work`` has returned."""
     measurement = Measurement()
 
@@ -60,7 +62,7 @@ def under_load(addresses: Sequence[str], request: Request, work: Callable[[], ob
             due = monotonic()
             while not is_over():
                 tasks.create_task(measure(client, due))
-                due += expovariate(RATE)
+                due += expovariate(rate)
                 await asyncio.sleep(due - monotonic())
 
     # Garbage collection pauses in this process would be measured as cluster latency.

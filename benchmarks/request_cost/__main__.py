@@ -7,7 +7,8 @@ code and the kernel are not counted, so confirm a gain with ``python -m benchmar
 The loads ``x1`` and ``x64`` are 1 and 64 clients on plain sockets, which have one request each and do not route.
 ``client`` is the blocking Python client with one key per call, and ``batch`` is that client with 256 keys per call.
 ``shared`` sends such batches to each node in turn, as many clients do that write the same keys. A transaction checks
-and writes two keys.
+and writes two keys. ``10k`` sends batches of 16 values of 10 KB to each node in turn, and the check also covers the
+bytes that the nodes hash, send to each other and write for them. Flushes and compactions are not counted.
 """
 
 from __future__ import annotations

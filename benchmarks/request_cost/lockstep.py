@@ -24,6 +24,7 @@ from unittest.mock import patch
 import zmq
 
 from benchmarks.request_cost.tracer import Tracer
+from benchmarks.request_cost.traffic import Traffic
 
 START_SECONDS = 1000.0
 STEP_SECONDS = 0.001
@@ -39,7 +40,7 @@ class Lockstep:
     """The virtual clock and the nodes' event loops. ``tracer`` counts the work of their callbacks and threads."""
 
     def __init__(self) -> None:
-        self.tracer = Tracer("nodes")
+        self.tracer, self.traffic = Tracer("nodes"), Traffic()
         self.now = START_SECONDS
         self.wake_ups = self.fsyncs = 0
         self._loops: list[_NodeLoop] = []
@@ -56,6 +57,7 @@ class Lockstep:
         patch.multiple(time, monotonic=monotonic, thread_time=monotonic, time=self._wall_time).start()
         patch.multiple(os, fsync=self._count_fsync, fdatasync=self._count_fsync, urandom=Random(0).randbytes).start()
         patch.multiple(zmq.Socket, setsockopt=set_option_without_timers).start()
+        self.traffic.install()
         sys.setswitchinterval(NEVER_SECONDS)
         threading.settrace(self.tracer.on_call)
 

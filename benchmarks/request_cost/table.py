@@ -12,15 +12,20 @@ from benchmarks.harness.measurement import BenchmarkError
 PYTHON = "3.11"
 PATH = Path(__file__).with_name(f"python{PYTHON}.txt")
 _LOADS = (*map(" ".join, product(("put", "get"), ("x1", "x64", "client", "batch"))), "put shared")
-CASES = (*map(" ".join, product(("ap", "cp"), _LOADS)), "cp txn client")
+_LARGE_LOADS = ("put 10k", "get 10k")
+CASES = (
+    *(f"ap {load}" for load in (*_LOADS, *_LARGE_LOADS)),
+    *(f"cp {load}" for load in (*_LOADS, "txn client", *_LARGE_LOADS)),
+)
 _CHECKED = ("bytecodes", "client_bytecodes", "fsyncs")
+_CHECKED_IF_LARGE = ("bytes_hashed", "bytes_sent", "bytes_written")
 _TOLERANCE_PERCENT = 1
 _UPDATE = "python -m benchmarks.request_cost --update"
 _NAME_WIDTH = 14
 
 
 class Cost(NamedTuple):
-    """The work for one key. The first five figures are those of the nodes."""
+    """The work for one key. All figures without the word "client" are those of the nodes."""
 
     bytecodes: float
     calls: float
@@ -29,14 +34,22 @@ class Cost(NamedTuple):
     fsyncs: float
     client_bytecodes: float
     client_calls: float
+    bytes_hashed: float
+    bytes_sent: float
+    bytes_written: float
 
 
-HEADER = "case            bytecodes    calls  steps  wake-ups   fsyncs  client bytecodes  client calls"
+HEADER = (
+    "case            bytecodes    calls  steps  wake-ups   fsyncs  client bytecodes  client calls"
+    "   hashed     sent  written"
+)
 
 
 def row(case: str, cost: Cost) -> str:
     """Format one row. The checked figures have enough digits to keep rounding far below the tolerance."""
-    return case.ljust(_NAME_WIDTH) + "{:11,.1f}{:9.1f}{:7.2f}{:10.2f}{:9.5f}{:18,.1f}{:14.1f}".format(*cost)
+    return case.ljust(
+        _NAME_WIDTH
+    ) + "{:11,.1f}{:9.1f}{:7.2f}{:10.2f}{:9.5f}{:18,.1f}{:14.1f}{:9,.0f}{:9,.0f}{:9,.0f}".format(*cost)
 
 
 def write(costs: Mapping[str, Cost], path: Path = PATH) -> None:
@@ -55,7 +68,8 @@ def read(path: Path = PATH) -> dict[str, Cost]:
 def compare(committed: Mapping[str, Cost], measured: Mapping[str, Cost]) -> tuple[bool, str]:
     """Return whether a checked figure has risen by more than the tolerance, and a report of the changes."""
     has_risen, lines = False, list[str]()
-    for case, figure in product(measured, _CHECKED):
+    large = [case for case in measured if case.endswith(_LARGE_LOADS)]
+    for case, figure in (*product(measured, _CHECKED), *product(large, _CHECKED_IF_LARGE)):
         old, new = getattr(committed[case], figure), getattr(measured[case], figure)
         if abs(new - old) > old * _TOLERANCE_PERCENT / 100:
             has_risen |= new > old

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import astuple
 from itertools import cycle
 from typing import Any
 
@@ -22,8 +23,9 @@ _VALUE = b"v" * VALUE_BYTES
 # Every node has coordinated each key of the plain clients. A key of the Python client has only one coordinator.
 _PLAIN_KEYS, _CLIENT_KEYS = ([b"%s-%012d" % (name, number) for number in range(1024)] for name in (b"key", b"own"))
 _PLAIN_CLIENTS = {"x1": 1, "x64": 64}
-_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10, "shared": 12}
-_BATCH_KEYS, _TAGS = 256, 16
+_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10, "shared": 12, "10k": 12}
+_BATCH_KEYS, _LARGE_KEYS, _LARGE_BYTES, _TAGS = 256, 16, 10_000, 16
+_KEYS_PER_REQUEST = {"batch": _BATCH_KEYS, "shared": _BATCH_KEYS, "10k": _LARGE_KEYS}
 _SENDS_PER_ROUND = 32
 """The limit for plain requests that start together. It results in the batch sizes of a real cluster."""
 _LOAD_SECONDS = 0.1
@@ -75,15 +77,14 @@ class Workload:
         self._run(op, load)
         self._reset_counts(is_enabled=True)
         self._run(op, load)
-        keys, steps = (
-            _REQUESTS[load] * (_BATCH_KEYS if load in ("batch", "shared") else 1),
-            nodes.calls_of(Node.step.__code__),
-        )
-        totals = (*nodes.totals(), steps, lockstep.wake_ups, lockstep.fsyncs, *client.totals())
+        keys, steps = _REQUESTS[load] * _KEYS_PER_REQUEST.get(load, 1), nodes.calls_of(Node.step.__code__)
+        traffic = astuple(lockstep.traffic)
+        totals = (*nodes.totals(), steps, lockstep.wake_ups, lockstep.fsyncs, *client.totals(), *traffic)
         return Cost(*(total / keys for total in totals)), client.ledger(keys) + nodes.ledger(keys)
 
     def _reset_counts(self, *, is_enabled: bool) -> None:
         self._lockstep.wake_ups = self._lockstep.fsyncs = 0
+        self._lockstep.traffic.reset()
         for tracer in (self._lockstep.tracer, self._tracer):
             tracer.reset(is_enabled=is_enabled)
 
@@ -93,6 +94,12 @@ class Workload:
             value = {"value": _VALUE} if op == "put" else {}
             requests = [{"op": op, "key": key, **value} for key in random.sample(_PLAIN_KEYS, count)]
             self._send(self._sockets[: _PLAIN_CLIENTS[load]], requests, _LOAD_SECONDS / count)
+            return
+        if load == "10k":
+            for number, socket in enumerate(self._sockets[:count]):
+                large_keys = _PLAIN_KEYS[number * _LARGE_KEYS : (number + 1) * _LARGE_KEYS]
+                large = {"values": [random.randbytes(_LARGE_BYTES) for _ in large_keys]} if op == "put" else {}
+                self._send([socket], [{"op": f"m{op}", "keys": large_keys, **large}], _LOAD_SECONDS / count)
             return
         if load == "shared":
             for socket in self._sockets[:count]:

@@ -9,12 +9,14 @@ from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import Popen
 
-from benchmarks.harness.measurement import KEYS, OPEN_LOOP_KEYS, Sample, Scenario, SystemName
+from benchmarks.harness.measurement import BATCH_KEYS, KEYS, OPEN_LOOP_KEYS, VALUE_BYTES, Sample, Scenario, SystemName
 from benchmarks.harness.processes import HOST, Children, run
 from benchmarks.systems.go_driver import GoDriver, has_go, has_package
 from tests.live.ports import free_base_port
 
 _MEMBERS = 3
+_QUOTA_BYTES = 8 << 30
+"""etcd's largest recommended quota. The default of 2 GiB is too small for the history of large values."""
 _GO_CLIENT = "go.etcd.io/etcd/clientv3"
 
 
@@ -58,12 +60,12 @@ class Etcd:
             return None
         return f"no {', no '.join(absent)}; on Debian: apt-get install etcd-server golang-go golang-etcd-server-dev"
 
-    def start(self, keys: int = KEYS) -> None:
+    def start(self, keys: int = KEYS, value_bytes: int = VALUE_BYTES, batch_keys: int = BATCH_KEYS) -> None:
         """Build the load generator, start three members and write ``keys`` keys once."""
         first = free_base_port(1)
         clients = self._clients = [f"{HOST}:{first + 2 * number}" for number in range(_MEMBERS)]
         peers = [f"http://{HOST}:{first + 2 * number + 1}" for number in range(_MEMBERS)]
-        self._driver = GoDriver("etcd", self._children.folder, clients, keys)
+        self._driver = GoDriver("etcd", self._children.folder, clients, keys, value_bytes, batch_keys)
         together = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
         members: dict[str, Popen[bytes]] = {}
         for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
@@ -73,6 +75,7 @@ class Etcd:
                 "--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}",
                 "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
                 "--initial-cluster", together, "--initial-cluster-state", "new", "--logger", "zap",
+                "--quota-backend-bytes", str(_QUOTA_BYTES),
             ]  # fmt: skip
             members[name] = self._children.spawn(name, command)
         for number, (name, process) in enumerate(members.items()):

@@ -52,8 +52,16 @@ def build(binary: Path, *sources: str) -> Path:
 class GoDriver:
     """A load generator built from ``loop.go`` and ``<peer>.go``, for servers at ``addresses``."""
 
-    def __init__(self, peer: str, folder: Path, addresses: list[str], keys: int = KEYS) -> None:
-        self._keys = keys
+    def __init__(
+        self,
+        peer: str,
+        folder: Path,
+        addresses: list[str],
+        keys: int = KEYS,
+        value_bytes: int = VALUE_BYTES,
+        batch_keys: int = BATCH_KEYS,
+    ) -> None:
+        self._keys, self._value_bytes, self._batch_keys = keys, value_bytes, batch_keys
         self._binary = build(folder / f"{peer}-load", "loop.go", f"{peer}.go")
         self._addresses = ",".join(addresses)
 
@@ -72,7 +80,7 @@ class GoDriver:
     def _run(self, op: str, clients: int, seconds: float, limit_seconds: float) -> dict[str, object]:
         options = {
             "addresses": self._addresses, "op": op, "clients": clients, "seconds": seconds,
-            "warmup": WARMUP_SECONDS, "keys": self._keys, "value": VALUE_BYTES, "batch": BATCH_KEYS,
+            "warmup": WARMUP_SECONDS, "keys": self._keys, "value": self._value_bytes, "batch": self._batch_keys,
             "rate": OPEN_LOOP_RATE, "put-share": OPEN_LOOP_PUT_SHARE,
         }  # fmt: skip
         command = [str(self._binary), *(f"-{name}={value}" for name, value in options.items())]
