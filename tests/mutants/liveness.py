@@ -1,4 +1,4 @@
-"""Mutants that stop serving while one member stays faulty. Only the liveness theme detects them."""
+"""Mutants that stop serving while one member stays faulty. The liveness theme or a test detects each."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.cluster.growth import keeps_quorums
 from kvbus.cluster.hang_detector import HangDetector
 from kvbus.cluster.readiness import Readiness
-from kvbus.core.probation import Probation
+from kvbus.consensus.group import Group
+from kvbus.core.diagnostics.round_trips import RoundTrips
+from kvbus.core.probation import Probation, capped
 from kvbus.torture.plan import LIVENESS
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -36,7 +38,41 @@ def starts_as_learner() -> None:
     replace_method(Readiness, "record_document", lambda *arguments: None)
 
 
+def ignores_neighbours() -> None:
+    """A member is slow only if it takes more than half a second."""
+    replace_method(RoundTrips, "lags", lambda *arguments: False)
+
+
+def keeps_any_leader() -> None:
+    """Followers never depose a leader that they avoid."""
+    replace_method(Group, "_wants_other_leader", lambda group: False)
+
+
+def avoids_any_number() -> None:
+    """Past faults count against all nodes that have them."""
+    replace_function(capped, lambda suspects, node_count: list(suspects))
+
+
+_HEALTH = "tests/sim/cluster/test_member_health.py::"
 MUTANTS = [
+    Mutant(
+        "absolute-slowness",
+        "a mild delay goes unnoticed",
+        ignores_neighbours,
+        test=f"{_HEALTH}test_member_with_a_mild_delay_is_named_and_loses_its_requests_and_groups",
+    ),
+    Mutant(
+        "no-deposal",
+        "a slow leader keeps its groups",
+        keeps_any_leader,
+        test=f"{_HEALTH}test_member_that_runs_for_100_ms_of_each_second_is_avoided",
+    ),
+    Mutant(
+        "uncapped-avoidance",
+        "clients crowd on one node",
+        avoids_any_number,
+        test=f"{_HEALTH}test_clients_do_not_crowd_on_the_only_node_that_has_not_failed",
+    ),
     Mutant("hung-link-stays-up", "requests go to a hung node", trusts_open_connections, ("clients",), theme=LIVENESS),
     Mutant("faulty-node-chosen", "clients stay on a faulty node", uses_faulty_nodes, ("clients",), theme=LIVENESS),
     Mutant(
@@ -61,6 +97,6 @@ MUTANTS = [
         starts_as_learner,
         ("members",),
         theme=LIVENESS,
-        first_seed=78,
+        first_seed=685,
     ),
 ]

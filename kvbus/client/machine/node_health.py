@@ -11,7 +11,7 @@
   pings to it have lagged for a second. The client sends such pings only while a request is late or a node lags.
 - A node is *outdated* if it knows of fewer removals than another. No report names a force-removed node.
 - A node *misses writes* if another node has lost its link to it. It learns of that node's writes only through repair.
-  The report of a blamed node counts only if the other end confirms it.
+  If the other node is blamed, is outdated or has lost most of its links, both ends must report the loss.
 """
 
 from __future__ import annotations
@@ -213,8 +213,9 @@ class NodeHealth:
 
         def blame(complaints: Callable[[str], Sequence[str]]) -> list[str]:
             """Return the local nodes that the local nodes' complaints point to, by name."""
-            reporters = [] if self._is_direct else [each for each in reports if names.get(each) in local]
-            return culprits({names[each]: [name for name in complaints(each) if name in local] for each in reporters})
+            known = {name: complaints(each) if each in reports else () for each, name in names.items() if name in local}
+            counted = {reporter: [name for name in others if name in local] for reporter, others in known.items()}
+            return [] if self._is_direct else culprits(counted)
 
         def addresses(chosen: Collection[str | None]) -> list[str]:
             return [address for address, name in names.items() if name in chosen]
@@ -225,7 +226,8 @@ class NodeHealth:
         removals = 0 if self._is_direct else max((each.removals for each in reports.values()), default=0)
         outdated = [names.get(address) for address, each in reports.items() if each.removals < removals]
         cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
-        unreached = {name for source, name in cuts if source not in (*blamed, *outdated) or (name, source) in cuts}
+        doubted = [*blamed, *outdated, *(names.get(each) for each, own in lost.items() if 2 * len(own) > len(names))]
+        unreached = {name for source, name in cuts if source not in doubted or (name, source) in cuts}
         links.avoid_exactly(addresses(blamed), Reason.BLAMED)
         links.avoid_exactly(addresses(unreached), Reason.MISSES_WRITES)
         links.avoid_exactly([*slow, *(each for each, node in links.nodes.items() if node.is_slow)], Reason.SLOW)

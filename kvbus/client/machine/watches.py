@@ -74,7 +74,7 @@ _REUSE_SECONDS = 1.0
 _HOLD_SECONDS = 1.0
 _LEAVE_SECONDS = 0.5
 """Feeds leave a node that has delayed changes for this long. A node that is only reconnecting keeps them."""
-_DELAYS_CHANGES = Reason.MISSES_WRITES | Reason.SLOW
+_DELAYS_CHANGES = Reason.MISSES_WRITES | Reason.SLOW | Reason.ISOLATED
 _WARN_SECONDS = 10.0
 _CLUSTER_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
 _PERMANENT_ERRORS = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, Unsupported, WrongType)

@@ -23,6 +23,7 @@ If a link has changed because of a peer, the other members notice that meanwhile
 have given up the leadership in order to shut down.
 """
 _REVIEWS_PER_SECOND = 2
+"""The rate of reviews while a link is bad or a transfer is wanted."""
 _REPEAT_RETURN_SECONDS = 60.0
 
 
@@ -48,7 +49,7 @@ class LeaderTransfer:
     def __init__(self, context: ModeContext, groups: Mapping[int, Group]) -> None:
         self._me, self._links, self._topology, self._groups = context.me, context.links, context.topology, groups
         self._peer_supports = context.peer_supports
-        self._review_at = 0.0
+        self._reviewed_at = -inf
         # For each group that should have another leader: the term, the wanted leader, and since when it is wanted.
         self._wanted: dict[int, tuple[int, NodeIndex, float]] = {}
         # For each group, the term and time of the last leader transfer caused by a problem of this node.
@@ -86,8 +87,8 @@ class LeaderTransfer:
         """
         if self.is_witness:
             self.transfer_all(now, output)
-        elif now >= self._review_at:
-            self._review_at = now + 1 / _REVIEWS_PER_SECOND
+        elif self._is_review_due(now):
+            self._reviewed_at = now
             previous, self._wanted = self._wanted, {}
             for group_id, group in self._groups.items():
                 if group.leader_state is not None and (choice := self._choose(group_id, now)).node != self._me:
@@ -97,6 +98,10 @@ class LeaderTransfer:
                     ):
                         since = now
                     self._wanted[group_id] = group.log.term, choice.node, since
+
+    def _is_review_due(self, now: float) -> bool:
+        is_urgent = self._wanted or reach_flags(self._topology, self._links) != REACHES_ALL
+        return now >= self._reviewed_at + (1 / _REVIEWS_PER_SECOND if is_urgent else _STABLE_SECONDS)
 
     def _choose(self, group_id: int, now: float) -> Choice:
         """Gather the facts about a group, and return its wanted leader."""

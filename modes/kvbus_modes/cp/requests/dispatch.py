@@ -350,6 +350,8 @@ class Dispatcher:
         Fail a request if it has timed out, or its group has been leaderless for too long.
         """
         self._note_late_replicas(now)
+        if self._links.marked[Impairment.SLOW]:
+            self._leave_deposed_leaders(now, out)
         queued = {request.request_id for requests in self._writes.values() for request in requests}
         for request in list(self.in_flight.values()):
             if now >= request.deadline:
@@ -362,6 +364,22 @@ class Dispatcher:
                 self._is_leaderless(request.group_request.group, now) or self._is_stranded(request)
             ):
                 self._abort(request, _NO_LEADER, now, out)
+
+    def _leave_deposed_leaders(self, now: float, out: Effects) -> None:
+        """Retry the reads that were forwarded to a slow peer, if their group has another leader by now."""
+        for batch, request in list(self._forwarded.items()):
+            peer, group = request.peer, self._replicas.groups.get(request.group_request.group)
+            if (
+                peer is None
+                or group is None
+                or request.group_request.is_write
+                or request.request_id not in self.in_flight
+            ):
+                continue
+            if self._links.marked[Impairment.SLOW] >> peer & 1 and group.leader not in (None, peer):
+                del self._forwarded[batch]
+                self._links.cancel_request(peer)
+                self._dispatch(request, now, out)
 
     def _note_late_replicas(self, now: float) -> None:
         """Record for the slow log which nodes each request that has become slow, or has timed out, is waiting for."""
