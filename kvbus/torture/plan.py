@@ -123,7 +123,7 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "switch": {"step": str, "event": str, "node": str},
     "lose_log_tail": {"node": str, "bytes": int},
     "set_value_size": {"bytes": int},
-    "roll_back": {"node": str, "stopped": bool, "starts": int, "log_only": bool, "peers": str},
+    "roll_back": {"node": str, "stopped": bool, "starts": int, "log_only": bool, "peers": str, "age": float},
     "boot_clone": {"node": str, "seconds": float, "stopped": bool},
     "restore_cluster": {"apart": float, "late": float, "adopts": bool},
     "fail_permanently": {"node": str, "how": str, "remedy": str},
@@ -392,7 +392,7 @@ def _fault(number: int, entry: object) -> Fault:
             raise ConfigError(f"{location}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
         params[short_name] = _checked(f"{location}.{name}", value, types[short_name])
     for name in types:
-        is_optional = name == "via" or (short_kind, name) == ("fill_with_data", "node")
+        is_optional = name in ("via", "age") or (short_kind, name) == ("fill_with_data", "node")
         if name not in params and not is_optional and (short_kind != "rule" or name == "ways"):
             raise ConfigError(
                 f"{location}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}"

@@ -76,13 +76,16 @@ def diverged_member_is_awaited() -> None:
 MUTANTS = [
     Mutant(
         "rebuild-keeps-image", "a rolled-back node brings deleted keys back", image_records_are_kept,
-        by=("durable",), theme=SWARM,
+        by=("durable",), theme=SWARM, first_seed=84,
     ),
     Mutant(
         "adopted-accepts-original", "an adopted cluster links to its original", lineages_share_ids,
-        by=("restored",), theme=SWARM,
+        by=("restored",), theme=SWARM, first_seed=32,
     ),
-    Mutant("clone-is-accepted", "a clone displaces a running member", clone_is_accepted, by=("rebuilds",), theme=SWARM),
+    Mutant(
+        "clone-is-accepted", "a clone displaces a running member", clone_is_accepted,
+        by=("rebuilds",), theme=SWARM, first_seed=202,
+    ),
     Mutant(
         "diverged-is-awaited", "a diverged node takes the majority down", diverged_member_is_awaited,
         test="tests/sim/disks/test_adoption.py::test_two_nodes_serve_if_the_newest_image_boots_late_without_adoption",

@@ -87,6 +87,8 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     rng = Random(f"restores {seed}")
     nemesis = SwarmNemesis(rng, plan)
     faults += [fault for draw in (nemesis.clones, nemesis.restores) if rng.random() < 1 / 4 for fault in draw()]
+    if plan.mode != "cp" and "deletes" in plan.workloads and rng.random() < 1 / 2:
+        faults += nemesis.old_images()
     rng = Random(f"durability {seed}")
     if rng.random() < 1 / 8:
         plan = replace(plan, sync=rng.choice(SYNC_SETTINGS[1:]))
@@ -281,6 +283,13 @@ class SwarmNemesis(Nemesis):
                 "peers": rng.choice(ROLLBACK_PEERS),
             }  # fmt: skip
             yield Fault(at, "roll_back", params)
+
+    def old_images(self) -> Iterator[Fault]:
+        """Take a node back to an image that is so old that the tombstones of later deletes have been collected."""
+        rng = self._rng
+        params = {"node": rng.choice(self._initial_members), "stopped": False, "starts": 0, "log_only": False}
+        age = {"age": rounded(self._end * 0.6), "peers": rng.choice(ROLLBACK_PEERS)}
+        yield Fault(rounded(self._end * rng.uniform(0.03, 0.1)), "roll_back", params | age)
 
     def clones(self) -> Iterator[Fault]:
         """Boot a clone of a member's machine for a while."""

@@ -56,6 +56,7 @@ class Losses:
         power_cut_at: The last power failure of a node that acknowledges writes before it syncs them. A quorum read may
             miss an earlier AP write until the node has been repaired.
         unaware: The nodes that have been rolled back and have not yet met a peer that knows it.
+        displaced: The running members whose clones a peer has accepted.
     """
 
     def __init__(self, world: World, injector: FaultInjector, *, has_wrong_clocks: bool = False) -> None:
@@ -73,6 +74,7 @@ class Losses:
         # The evidence of the nodes that were rebuilt although they have lost nothing.
         self._false_alarms: dict[str, str] = {}
         self.unaware: set[str] = set()
+        self.displaced: dict[str, None] = {}
         # Maps the nodes that run on an old image, and have not been rebuilt yet, to the time of their rollback.
         self._rolled_back_at: dict[str, float] = {}
         # Maps the nodes that may still lack the writes that a power failure has undone to the time of that failure.
@@ -146,8 +148,9 @@ class Losses:
                 del self._lost_in[process.index]
 
     def verdict(self) -> Verdict:
-        """Check that no node was rebuilt without a loss."""
+        """Check that no node was rebuilt without a loss, or displaced by a clone."""
         alarms = [f"{name} was rebuilt without a loss: {evidence}" for name, evidence in self._false_alarms.items()]
+        alarms += [f"a clone of {name} was accepted while all links to the member were up" for name in self.displaced]
         return verdict_of("rebuilds", alarms, "only nodes that had lost data were rebuilt", len(self._world.processes))
 
     def is_pending(self, name: str) -> bool:

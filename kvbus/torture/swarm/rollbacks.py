@@ -77,6 +77,7 @@ class Rollback:
             yield from self._stop()
         image = self._take_image()
         self._apply("start", name)
+        yield from self._sleep(cast("float", params.get("age", 0.0)))
         others = self._others()
         absent = self._rng.choice(others) if len(others) > 1 else name
         if params["peers"] == "lagging" and absent != name:

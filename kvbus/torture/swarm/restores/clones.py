@@ -17,7 +17,7 @@ class Clone:
     """One ``boot_clone`` fault. ``is_managed`` returns whether the operator may stop and start a member.
 
     A peer whose link to the member is down cannot tell the clone from the member. The member may then be rebuilt, so
-    the fault waits until the cluster can spare it. While all links are up, a rebuild is a false alarm.
+    the fault waits until the cluster can spare it. While all links are up, no peer may accept the clone.
     """
 
     def __init__(
@@ -73,5 +73,7 @@ class Clone:
         if self._sessions and (sessions != self._sessions or not all(sessions.values())):
             self._sessions = {}
             self._losses.allow_rebuild(self._name)
-        is_running = self._clone is not None and self._clone.is_up
-        return not is_running and all(sessions.values()) and self._injector.is_undisturbed(self._name)
+        assert self._clone is not None
+        if self._sessions and any(link.is_up for link in self._clone.peers.values()):
+            self._losses.displaced[self._name] = None
+        return not self._clone.is_up and all(sessions.values()) and self._injector.is_undisturbed(self._name)
