@@ -511,6 +511,7 @@ class AsyncClient:
         initial: bool = True,
         beat_s: float = 10.0,
         keyspace: str | None = None,
+        wait_for_cluster: bool = False,
     ) -> AsyncChanges:
         """Watch the keys that start with ``prefix``, with ``async for``. See :meth:`Client.watch`.
 
@@ -518,7 +519,9 @@ class AsyncClient:
         watch has started. With ``initial=False``, this client's later operations also wait up to one second for that,
         so that the watch reports them. Any task may call the iterator's ``aclose`` method.
         """
-        watch = Watch(self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s)
+        watch = Watch(
+            self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s, waits_for_cluster=wait_for_cluster
+        )
         changes = AsyncChanges(watch, self._start_watch)
         # If this client cannot use a running event loop yet, the first iteration starts the watch or raises the error.
         with suppress(RuntimeError):

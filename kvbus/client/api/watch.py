@@ -124,7 +124,14 @@ class Watch:
     """
 
     def __init__(
-        self, defaults: RequestParams, prefix: object, keyspace: object, *, initial: bool, beat_s: float
+        self,
+        defaults: RequestParams,
+        prefix: object,
+        keyspace: object,
+        *,
+        initial: bool,
+        beat_s: float,
+        waits_for_cluster: bool = False,
     ) -> None:
         if type(beat_s) not in (int, float) or not beat_s > 0:
             raise ValueError(f"beat_s must be a number of seconds above 0, not {beat_s!r}")
@@ -132,6 +139,7 @@ class Watch:
         self.params = RequestParams(params.keyspace, max(params.deadline_ms, _MIN_DEADLINE_MS), NO_OPTIONS)
         self.prefix = to_bytes(prefix, "prefix")
         self.is_initial, self.beat_seconds = initial, beat_s
+        self.waits_for_cluster = waits_for_cluster
         self.changes: deque[Change] = deque()
         self.has_started = self.is_over = False
         self.listeners: list[Callable[[], object]] = []

@@ -304,7 +304,7 @@ class Watches:
             return
         seconds = now - running.stalled_since
         error = running.error or Unreachable("no node responded to the watch; start a node or give other addresses")
-        if not watch.has_started:
+        if not (watch.has_started or watch.waits_for_cluster):
             if seconds >= watch.params.deadline_ms / 1000:
                 watch.fail(error)
         elif seconds >= _WARN_SECONDS and not running.has_warned:

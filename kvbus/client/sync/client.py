@@ -134,7 +134,13 @@ class Client(BlockingOperations):
         return cls(addresses, keyspace=keyspace, packing=packing, expected=expected, key=key, **options)
 
     def watch(
-        self, prefix: Text = b"", *, initial: bool = True, beat_s: float = 10.0, keyspace: str | None = None
+        self,
+        prefix: Text = b"",
+        *,
+        initial: bool = True,
+        beat_s: float = 10.0,
+        keyspace: str | None = None,
+        wait_for_cluster: bool = False,
     ) -> Changes:
         """Watch the keys that start with ``prefix``: yield their current values and then their changes.
 
@@ -152,6 +158,7 @@ class Client(BlockingOperations):
             initial: Whether to yield the current values first.
             beat_s: The heartbeat interval in seconds.
             keyspace: The keyspace to use instead of the client's default.
+            wait_for_cluster: Whether the start waits for as long as the cluster is unavailable, instead of raising.
 
         Returns:
             An iterator over the changes. Any thread may call its ``close`` method.
@@ -166,7 +173,9 @@ class Client(BlockingOperations):
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        watch = Watch(self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s)
+        watch = Watch(
+            self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s, waits_for_cluster=wait_for_cluster
+        )
         changes = Changes(watch, self._wait_until)
         self._wait_until(watch.is_start_decided, watch)
         watch.raise_error()

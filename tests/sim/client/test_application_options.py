@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
 
-from kvbus import InvalidValue, Unsupported
+from kvbus import InvalidValue, UnknownKeyspace, Unreachable, Unsupported
 
 KEYSPACES = {"shop": {"mode": "cp", "placement": "tags", "typed": True}, "one": {"mode": "cp", "placement": "one"}}
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
@@ -89,3 +90,19 @@ async def test_a_scan_returns_revisions(kvbus_cluster, client):
     client.put("key", "value", keyspace="default")
     with pytest.raises(Unsupported, match="omit with_rev"):
         list(client.scan(with_rev=True, keyspace="default"))
+
+
+@pytest.mark.asyncio
+async def test_a_watch_can_wait_for_the_cluster(kvbus_cluster, client, caplog):
+    client.put("config/rate", "10")
+    kvbus_cluster.stop("n1")
+    async with kvbus_cluster.async_client(keyspace="shop") as other:
+        with pytest.raises(Unreachable):
+            await anext(other.watch("config/"))
+        first = asyncio.ensure_future(anext(other.watch("config/", wait_for_cluster=True)))
+        await asyncio.sleep(30)
+        assert (first.done(), "keeps trying" in caplog.text) == (False, True)
+        kvbus_cluster.start("n1")
+        assert (await first).value == b"10"
+        with pytest.raises(UnknownKeyspace):
+            await anext(other.watch(keyspace="missing", wait_for_cluster=True))
