@@ -66,6 +66,8 @@ _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 _RESPONSES = (AppendResponse, HeartbeatResponse)
 _UNANIMOUS_ELECTIONS = 4
 """The number of election timeouts after a start during which a pre-vote needs all connected members."""
+_SHUNNED_ELECTIONS = 4
+"""The number of election timeouts after the loss of a leader during which an avoided member gets no pre-vote."""
 _MAX_VOTE_DELAY_ELECTIONS = 8
 """The number of election timeouts by which late votes can extend a candidacy."""
 
@@ -231,11 +233,14 @@ class Group:
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
 
     def _wants_other_leader(self) -> bool:
-        """Return whether this replica avoids its leader, and has better links to a majority without it."""
-        if self.leader is None or not (leader_rank := self._rank(self.leader)):
+        return self.leader is not None and self._is_outranked(self.leader)
+
+    def _is_outranked(self, member: NodeIndex) -> bool:
+        """Return whether this replica avoids ``member``, and has better links to a majority without it."""
+        if not (rank := self._rank(member)):
             return False
         connected = self._connected()
-        better = [peer for peer in self._peers if connected >> peer & 1 and self._rank(peer) < leader_rank]
+        better = [peer for peer in self._peers if connected >> peer & 1 and self._rank(peer) < rank]
         return 2 * (1 + len(better)) > self._member_count
 
     @property
@@ -511,9 +516,16 @@ class Group:
         log, has_newer_term = self.log, message.term > self.log.term
         lease_seconds = self._timing.election_seconds + (0.0 if self.leader in (None, peer) else self._awaited_delay())
         is_in_lease = self.leader_state is not None or now < self._leader_contact_at + lease_seconds
-        is_challenge = message.is_pre_vote and peer != self.leader and self._wants_other_leader()
-        is_considered = message.is_leader_transfer or is_challenge or not is_in_lease
+        agrees_to_depose = peer != self.leader and self._wants_other_leader()
+        is_challenge = message.is_pre_vote and agrees_to_depose
+        # A deposed leader has the longest log, so it would often win again. It may if no other member does.
+        shunned_until = self._leader_contact_at + _SHUNNED_ELECTIONS * self._timing.election_seconds
+        is_shunned = message.is_pre_vote and now < shunned_until and self._is_outranked(peer)
+        is_considered = message.is_leader_transfer or ((is_challenge or not is_in_lease) and not is_shunned)
         is_granted = is_considered and log.grant_vote(peer, message)
+        if is_challenge and is_granted:
+            # Two challengers would split the vote.
+            self._votes, self._challenge_at = VoteTally(self._member_count), now + self._election_timeout / 2
         if is_considered and not message.is_pre_vote:
             if has_newer_term:
                 self._become_follower(now, None, output, keep_timer=True)
@@ -527,6 +539,17 @@ class Group:
             VoteResponse(term, is_granted, message.is_pre_vote, log.learner_generation),
             IMMEDIATELY if message.is_pre_vote and not self._is_storing_vote else log.hard_state_lsn,
         )
+        is_needed = self._member_count - 1 == self._member_count // 2 + 1
+        if (
+            agrees_to_depose
+            and message.is_leader_transfer
+            and has_newer_term
+            and not is_granted
+            and is_needed
+            and log.is_complete
+        ):
+            # An entry has arrived since the pre-vote. The challenger cannot win without this replica, which takes over.
+            self._campaign(now, output, is_leader_transfer=True)
 
     # ── elections ──
 

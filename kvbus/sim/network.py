@@ -260,6 +260,11 @@ class Network:
         """Limit the bandwidth of each of ``directions``."""
         self._bandwidths.update(dict.fromkeys(directions, bytes_per_second))
 
+    def queue_seconds(self, connection: SimConnection) -> float:
+        """Return how long the initiator's waiting messages need to pass a bandwidth limit."""
+        bandwidth = self._bandwidths.get((connection.initiator, connection.acceptor), inf)
+        return sum(size_bytes for size_bytes, _ in connection.backlog) / bandwidth
+
     def heal(self) -> None:
         """Remove all network partitions, firewalls, bandwidth limits and message faults."""
         self._firewalled.clear()

@@ -17,7 +17,9 @@ from kvbus.torture.liveness.clients import Attempt
 from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.swarm.losses import Losses
 
-_POLL_SECONDS, _PROMOTION_SECONDS = 0.1, 1.0
+_POLL_SECONDS, _PROMOTION_SECONDS, _SATURATED_SECONDS = 0.1, 1.0, 0.4
+_HANG_SECONDS = 1.0
+"""A member hangs if an fsync blocks it for this long, because its followers then elect another leader."""
 _REMOTE_GROUP_SECONDS = 0.4
 """The time that a scan may take for one Raft group, which is five round trips between data centres."""
 _PARTIAL = ("partly_connected", "flapping_peer_link")
@@ -248,8 +250,16 @@ class Exceptions:
             self._disk_blocks.append(now)
         if victim.is_hung and self._how not in ("recurring_hang", "starved_cpu"):
             self.blocked_at = min(self.blocked_at, now - _POLL_SECONDS)
-        if self.blocked_at < inf or any(len(link.backlog) > 1 for link in victim.peers.values()):
-            self._onsets.setdefault("fault", (now - _POLL_SECONDS, self._partitions_of(self._victim)))
+        has_long_fsync = sum(at > now - _HANG_SECONDS for at in self._disk_blocks) * _POLL_SECONDS >= _HANG_SECONDS
+        faults = ["hang"] if self.blocked_at < inf or has_long_fsync else []
+        # A narrow link becomes a fault only when the traffic first exceeds its capacity.
+        faults += [
+            f"link to {peer}"
+            for peer, link in victim.peers.items()
+            if world.network.queue_seconds(link) > _SATURATED_SECONDS
+        ]
+        for fault in faults:
+            self._onsets.setdefault(fault, (now - _POLL_SECONDS, self._partitions_of(self._victim)))
         for name in self._partitions_of_staying.keys() - world.members():
             self._onsets[f"removal of {name}"] = now - _POLL_SECONDS, self._partitions_of_staying[name]
         # The victim's removal ends its fault, so it starts no grace period.

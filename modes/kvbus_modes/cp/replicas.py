@@ -484,7 +484,9 @@ class Replicas:
             PeerProtocolError: The payload is malformed.
         """
         request = read_transfer_request(payload)
-        transfer_leadership = partial(self.leader_transfer.transfer_away, now=now, output=self.output)
+        # A move can wait, so it does not hand the group to a slow owner.
+        slow = self._links.marked[Impairment.SLOW]
+        transfer_leadership = partial(self.leader_transfer.transfer_away, now=now, output=self.output, excluded=slow)
         self.rebalancer.source.handle_request(peer, group_id, request, transfer_leadership, now, out)
         self.schedule_transfers()
 

@@ -30,7 +30,7 @@ class Replica:
             self.engine.raft_log.append(GROUP, 1, log, [b"%d" % term for term in log])
         self.engine.commit()
         members = [NodeIndex(node) for node in range(size)]
-        self.delays = {}
+        self.delays, self.ranks = {}, {}
         self.group = Group(
             GROUP,
             members[0],
@@ -40,6 +40,8 @@ class Replica:
             random=Random(0),
             timing=Timing(),
             delays=self.delays,
+            connected=lambda: (1 << size) - 1 if self.ranks else 0,
+            rank=lambda member: self.ranks.get(member, 0),
         )
         self.out, self._held = Output(), list[Outgoing]()
 

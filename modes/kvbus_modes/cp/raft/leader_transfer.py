@@ -67,7 +67,7 @@ class LeaderTransfer:
         """
         return bool(self._topology.witnesses >> self._me & 1)
 
-    def transfer_away(self, group_id: int, now: float, output: Output) -> bool:
+    def transfer_away(self, group_id: int, now: float, output: Output, excluded: NodeMask = 0) -> bool:
         """Transfer the leadership of a group that this node cannot serve, and return whether a transfer started."""
         group = self._groups[group_id]
         # Transfers are rate-limited only within one term. The next leader may soon hand the leadership back, and this
@@ -75,7 +75,7 @@ class LeaderTransfer:
         term, tried_at = self._transferred_away.get(group_id, (0, -inf))
         if group.role is not Role.LEADER or (group.log.term == term and now < tried_at + _STABLE_SECONDS):
             return False
-        if not self.transfer(group, now, output):
+        if not self.transfer(group, now, output, excluded):
             return False
         self._transferred_away[group_id] = group.log.term, now
         return True
