@@ -370,8 +370,8 @@ class World:
 
         clone: Process = self._process_class(
             member.config, member.topology, self.timeline, self.rng, Trace(),
-            send_peer=lambda peer, frames: self._send_from(clone, peer, frames), send_reply=lambda *reply: None,
-            publish=lambda *gossip: None, find_mode=self._find_mode, start_again=start,
+            send_peer=lambda peer, frames: self._send_from(clone, peer, frames), send_reply=lambda client, body: None,
+            publish=lambda topic, frame: None, find_mode=self._find_mode, start_again=start,
             on_end=lambda notifies_peers: self.network.detach(end, notifies_peers=notifies_peers),
             on_topology_change=lambda: None,
         )  # fmt: skip

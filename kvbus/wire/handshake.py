@@ -132,7 +132,7 @@ class Handshake:
         # If this data directory is a copy, the last incarnation that the copy has recorded. The value is reset once a
         # peer accepts the node.
         self.copy_of = local_hello.copy_of
-        self.former_ids = local_hello.former_ids
+        self.former_ids: tuple[str, ...] = local_hello.former_ids
         self.rebuilt_in = local_hello.rebuilt_in
         self.min_incarnation = 0
         # The incarnation with which each member connected after its data directory was replaced.

@@ -48,7 +48,8 @@ class ClusterRestore:
 
     def _write(self, prefix: str, via: str) -> dict[str, list[bytes]]:
         """Write new keys, and return those that a quorum has acknowledged, by keyspace."""
-        keys, acknowledged = [f"restore-{prefix}-{number}".encode() for number in range(_KEYS)], {}
+        keys = [f"restore-{prefix}-{number}".encode() for number in range(_KEYS)]
+        acknowledged: dict[str, list[bytes]] = {}
         for keyspace, mode in self._modes.items():
             with self._world.client(via, keyspace=keyspace) as client:
                 values = dict(zip(keys, keys, strict=True))
