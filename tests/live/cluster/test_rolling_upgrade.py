@@ -103,9 +103,13 @@ def load(cluster, cp_keyspace="bank"):
     failures, sums, written, is_over = [], [], {"default": {}, cp_keyspace: {}}, threading.Event()
 
     def write(keyspace, client, key):
-        client.put(key, key)
-        written[keyspace][key] = [key]
-        assert client.get(key).values == [key]
+        value = key if key[-1] % 2 else key + os.urandom(10_000 - len(key))
+        client.put(key, value)
+        written[keyspace][key] = [value]
+        assert client.get(key).values == [value]
+        if len(value) > len(key):
+            # A batch is not a direct get, so its coordinator compares the replicas.
+            assert [reply.values for reply in client.get_many([key, b"absent"])] == [[value], []]
 
     def increment(_keyspace, client, _key):
         sums.append(client.incr(b"counter"))
