@@ -27,6 +27,9 @@ _CI_SEED = 1
 # These variables make Typer and Rich write escape codes into captured output. Typer reads them when it is imported.
 for _name in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS", "TTY_COMPATIBLE"):
     os.environ.pop(_name, None)
+# The quick start exports these variables, and no test may reach that cluster.
+for _name in ("KVBUS_DIR", "KVBUS_CONNECT"):
+    os.environ.pop(_name, None)
 
 # Imports and simulations create many objects, so garbage is collected as rarely as in kvbus torture.
 gc.set_threshold(50_000)

@@ -242,7 +242,7 @@ def _new_cluster_settings(
         raise ConfigError(f"--expect-nodes must be at least {len(nodes)}, the number of {what} in --members")
     groups = _raft_groups(len(nodes), expected_nodes)
     # With one node per machine, the partitions depend only on --expect-nodes. A repeated command, for example after a
-    # disaster, must write the number that earlier versions wrote, because the data directories require it.
+    # disaster, must write the number that earlier versions wrote, because an emptied node needs it to rejoin.
     size = expected_nodes or (len(nodes) if nodes[0].number else 0)
     partitions = {"partitions": max(_PARTITIONS_FOR_MANY, groups)} if size >= _MANY_NODES else {}
     dcs = [each.dc for each in dict.fromkeys(node.machine for node in nodes) if each.dc]
