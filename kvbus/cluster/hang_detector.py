@@ -27,8 +27,8 @@ _MAX_GAP_SECONDS = 1.0
 """The time between two checks counts only up to this limit, because this node may have been blocked itself."""
 _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
-_LATE_PROBES = 3
-"""A peer is slow if it has been late at this many recent checks: its previous probe has lagged or is unanswered."""
+_UNANSWERED_PROBES, _LATE_PROBES = 3, 4
+"""A peer is slow if its probe was unanswered, or late, at this many recent checks. Late also includes a lag."""
 _RECENT_CHECKS = 8
 _SLOW_SECONDS = 3.0
 """A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
@@ -40,7 +40,7 @@ _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 class _Peer:
     """A connected peer. ``waited_seconds`` is the age of its oldest unanswered probe, or None if there is none.
 
-    ``late_checks`` has one bit for each recent check, with the latest one lowest.
+    ``late_checks`` and ``unanswered_checks`` have one bit for each recent check, with the latest one lowest.
     """
 
     waited_seconds: float | None = None
@@ -48,6 +48,7 @@ class _Peer:
     paused_at: float = 0.0
     probed_at: float = -inf
     late_checks: int = 0
+    unanswered_checks: int = 0
     slow_until: float = -inf
 
 
@@ -56,6 +57,7 @@ class HangDetector:
 
     Attributes:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
+        has_suspects: Whether a peer has recently been late, so that the checks need a timer.
         failing: The peers that are hung, or that would be without the allowance for their earlier pauses, and the slow
             peers. A congested link to another data centre does not count, because it is not the fault of a member.
         late: The peers that left a probe unanswered from one check to the latest, with the same exception.
@@ -66,6 +68,7 @@ class HangDetector:
         self._unanswered, self._round_trips = clock.unanswered, clock.round_trips
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = 0.0
+        self.has_suspects = False
         self.failing: NodeMask = 0
         self.late: NodeMask = 0
 
@@ -92,8 +95,12 @@ class HangDetector:
         return tick.replace(links=tick.links + events) if events else tick
 
     def keep_probing(self, out: Effects) -> None:
-        """Request a step for the next probes. Two nodes that consider each other hung exchange nothing else."""
-        out.wake(self._checked_at + _MAX_GAP_SECONDS)
+        """Request a step for the next probes.
+
+        Two nodes that consider each other hung exchange nothing else, and a starved peer's frames would trigger the
+        checks just while that peer runs.
+        """
+        out.wake(self.check_at)
 
     def _check(self, now: float, out: Effects) -> list[NodeIndex]:
         """Send the probes that are due, and return the peers that have just timed out."""
@@ -102,16 +109,18 @@ class HangDetector:
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
         self.failing = self.late = 0
         for peer, state in self._peers.items():
-            is_unanswered = peer in self._unanswered
+            is_unanswered = self._unanswered.get(peer, inf) <= previous
             is_late = is_unanswered or self._round_trips.lags(peer)
             state.late_checks = (state.late_checks << 1 | is_late) % (1 << _RECENT_CHECKS)
-            # The last probe of a single pause lags too, so a lag needs one more late check.
-            if is_late and state.late_checks.bit_count() >= (_LATE_PROBES if is_unanswered else _LATE_PROBES + 1):
+            state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << _RECENT_CHECKS)
+            keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= _UNANSWERED_PROBES
+            if keeps_missing or (is_late and state.late_checks.bit_count() >= _LATE_PROBES):
                 state.slow_until = now + _SLOW_SECONDS
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
-                self.late |= (self._unanswered.get(peer, inf) <= previous) << peer
-            is_due = state.late_checks or state.probed_at <= due_before or not responding >> peer & 1
+                self.late |= is_unanswered << peer
+            is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
+            is_due = state.late_checks or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
@@ -127,5 +136,6 @@ class HangDetector:
                 state.waited_seconds, state.probed_at = 0.0, now
             if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
                 state.pause_seconds = 0.0
+        self.has_suspects = any(state.late_checks for state in self._peers.values())
         links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
         return timed_out

@@ -74,6 +74,7 @@ class PeerLink:
         "median_seconds",
         "new_samples",
         "outstanding",
+        "requested_at",
         "samples",
         "sent_bytes",
         "silent_at",
@@ -82,7 +83,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
-        self.heard_at = -inf
+        self.heard_at = self.requested_at = -inf
         self.outstanding = 0
         # ``sent_bytes`` and ``acked_bytes`` count the bytes of writes that were sent and acknowledged since the link
         # came up. About once per MiB, ``marks`` records a batch id and the bytes sent up to that batch.
@@ -304,6 +305,7 @@ class Links:
         """
         link = self._links[peer]
         link.outstanding += 1
+        link.requested_at = now
         if size:
             self.wrote(peer, size, batch)
         if link.silent_at == inf:
@@ -316,6 +318,7 @@ class Links:
         self.wrote(peer, size, batch)
         link, at = self._links[peer], now + self.silent_after
         link.outstanding += 1
+        link.requested_at = now
         if link.silent_at == inf:
             link.silent_at = at
         if link.stalled_at == inf:
@@ -356,6 +359,14 @@ class Links:
     def heard_at(self, peer: NodeIndex) -> float:
         """Return when the latest frame arrived from ``peer``."""
         return self._links[peer].heard_at
+
+    def record_dependence(self, peer: NodeIndex, now: float) -> None:
+        """Record that this node depends on ``peer`` as if it had sent a request, as a follower does on its leader."""
+        self._links[peer].requested_at = now
+
+    def requested_at(self, peer: NodeIndex) -> float:
+        """Return when the latest request was sent to ``peer``."""
+        return self._links[peer].requested_at
 
     def record_congestion(self, peer: NodeIndex, delay_seconds: float, now: float) -> None:
         """Record that data has reached ``peer``, or has arrived from it, after a delay in a queue."""

@@ -225,7 +225,7 @@ class Node:
             if tick.requests:
                 tick = self._admission.admit(tick, out)
         self._step_modes(tick, out)
-        if self.links.hung and self._hang_detector is not None:
+        if self._hang_detector is not None and self._hang_detector.has_suspects:
             self._hang_detector.keep_probing(out)
         if tick.direct_gets:
             self._direct_gets.step(tick, self._admission.is_serving(tick), out)

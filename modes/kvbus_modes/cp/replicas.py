@@ -376,6 +376,7 @@ class Replicas:
         if epoch < topology.epoch and self._has_joined_since(peer, group_id, epoch):
             return
         if type(message) is AppendEntries:
+            self._links.record_dependence(peer, now)
             if self.full_disks.reserve.checks_writes and message.entries:
                 message = self.full_disks.fitting_part(group_id, message, self.receipt_keys)
                 if not message.entries:
