@@ -18,6 +18,7 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
+from kombu.exceptions import EncodeError
 
 from kvbus.client import Client
 from kvbus.client.api.failover import ID_BYTES
@@ -27,10 +28,13 @@ from kvbus.contrib.chords import Chord
 from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
 from kvbus.contrib.outages import FAILOVER_SECONDS, logger, through_failover
 from kvbus.contrib.split_values import SplitValues
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, TooLarge
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _read_seconds = ContextVar("kvbus_read_seconds", default=0.0)
+_may_split = ContextVar("kvbus_may_split", default=True)
+_WORKFLOW_FIELDS = ("chain", "callbacks", "chord", "group", "children")
+"""The fields of a task's request that relate it to other tasks, which Celery may have started before it stores."""
 
 
 @contextmanager
@@ -48,7 +52,8 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     Celery selects it for a ``result_backend`` such as ``kvbus://db1:7400,db2:7400/jobs``. The entries ``key`` and
     ``deadline_ms`` of ``result_backend_transport_options`` are passed to :class:`kvbus.Client`. A result that exceeds
-    the keyspace's value limit is stored in parts.
+    the keyspace's value limit is stored in parts if its task belongs to a workflow or has started other tasks. Any
+    other such task fails with ``EncodeError``, unless the entry ``split_results`` is true.
     """
 
     implements_incr = supports_autoexpire = supports_native_join = supports_result_compression = True
@@ -110,8 +115,15 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Args:
             key: The key.
             value: The value.
+
+        Raises:
+            EncodeError: A task's result is too large and may not be split. Celery then records a failure.
         """
-        self._values.set(key, to_bytes(value, "value"), _ttl_ms(self.expires))
+        try:
+            self._values.set(key, to_bytes(value, "value"), _ttl_ms(self.expires), may_split=_may_split.get())
+        except TooLarge as error:
+            advice = "to store it in parts, set split_results in result_backend_transport_options"
+            raise EncodeError(f"kvbus cannot store the result: {error}; {advice}") from error
 
     def delete(self, key: bytes) -> None:
         """Delete a value.
@@ -163,9 +175,15 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return backend.mark_as_failure(*args, **kwargs)
 
     @_patient_reads()
-    def _store_result(self, *args: Any, **kwargs: Any) -> Any:
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         backend: Any = super()
-        return backend._store_result(*args, **kwargs)
+        is_in_workflow = any(getattr(kwargs.get("request"), name, None) for name in _WORKFLOW_FIELDS)
+        is_requested = self.app.conf.result_backend_transport_options.get("split_results")
+        token = _may_split.set(bool(is_requested or is_in_workflow or state != states.SUCCESS))
+        try:
+            return backend._store_result(task_id, result, state, *args, **kwargs)
+        finally:
+            _may_split.reset(token)
 
     @_patient_reads()
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:

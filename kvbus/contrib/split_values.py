@@ -47,11 +47,13 @@ class SplitValues:
         """Return the value of each key, or None if it has none."""
         return [self._whole(key, reply.value) for key, reply in zip(keys, self.read(keys), strict=True)]
 
-    def set(self, key: bytes, value: bytes, ttl_ms: int | None) -> None:
-        """Store a value."""
+    def set(self, key: bytes, value: bytes, ttl_ms: int | None, *, may_split: bool = True) -> None:
+        """Store a value. Without ``may_split``, a value above the keyspace's limit raises ``TooLarge``."""
         try:
             self._replace(key, value, ttl_ms)
         except TooLarge:
+            if not may_split:
+                raise
             size = self._value_bytes()
             parts = [value[start : start + size] for start in range(0, len(value), size)]
             manifest = b"%b%b %d" % (_MANIFEST, urandom(ID_BYTES).hex().encode(), len(parts))

@@ -82,9 +82,13 @@ def test_celery_loses_no_result_when_the_leader_is_killed(nodes, app):
     assert [task.get(timeout=60) for task in tasks] == [number * number for number in range(20)]
 
 
-@pytest.mark.parametrize("fails", [False, True])
-def test_celery_stores_an_outcome_above_the_value_limit(app, fails):
-    assert str(app.tasks["large"].delay(fails).get(timeout=60, propagate=False)) == "x" * 20_000
+def test_celery_task_fails_if_its_result_is_too_large(app):
+    error = app.tasks["large"].delay(False).get(timeout=60, propagate=False)
+    assert (type(error).__name__, "value_bytes" in str(error)) == ("EncodeError", True)
+
+
+def test_celery_stores_an_exception_above_the_value_limit(app):
+    assert str(app.tasks["large"].delay(True).get(timeout=60, propagate=False)) == "x" * 20_000
 
 
 def test_celery_results_expire(nodes, tmp_path):

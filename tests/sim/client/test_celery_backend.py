@@ -13,6 +13,7 @@ from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature
 from celery.exceptions import ChordError
+from kombu.exceptions import EncodeError
 
 from kvbus import ClientError
 from kvbus.contrib.chords import Chord
@@ -151,7 +152,15 @@ def test_chords_finish_during_an_upgrade_from_0_6_0(app):
     assert app.bodies == [[0, 1]] * 3
 
 
+def test_a_large_result_fails_its_task_unless_other_tasks_depend_on_it(app):
+    with pytest.raises(EncodeError, match="split_results"):
+        app.backend.mark_as_done("alone", LARGE, request=Context(id="alone"))
+    app.backend.mark_as_done("linked", LARGE, request=Context(id="linked", chain=[{"task": "next"}]))
+    assert (app.AsyncResult("alone").state, app.AsyncResult("linked").get()) == ("PENDING", LARGE)
+
+
 def test_a_large_result_is_stored_in_parts_which_go_with_it(app):
+    app.conf.result_backend_transport_options = {**app.conf.result_backend_transport_options, "split_results": True}
     backend = app.backend
     backend.store_result("task", LARGE + "started", "STARTED")
     count_of_keys = len(stored_keys(app))
