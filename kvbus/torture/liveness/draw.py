@@ -65,7 +65,7 @@ def draw_liveness_plan(seed: int, seconds: float = 20.0) -> Plan:
         nemesis, at = SwarmNemesis(rng, plan), at + 2.0
         faults += [each for name in rng.sample(_OTHER_FAULTS, 3) for each in getattr(nemesis, name)() if each.at < at]
     if at > _SETUP_AT and rng.random() < 0.75:
-        # Most clusters have made their first change, which needs all members.
+        # Most clusters have made their first change, which may need all members.
         faults.append(Fault(_SETUP_AT, "weigh", {"node": members[0], "weight": 1.01}))
     failure = {"node": victim, "how": rng.choice(PERMANENT_FAULTS), "remedy": rng.choice(REMEDIES)}
     # A generator of their own leaves the rest of a seed's plan independent of the following choices.

@@ -56,6 +56,7 @@ class Losses:
         power_cut_at: The last power failure of a node that acknowledges writes before it syncs them. A quorum read may
             miss an earlier AP write until the node has been repaired.
         unaware: The nodes that have been rolled back and have not yet met a peer that knows it.
+        must_meet: The unaware nodes that could form a majority with a peer that does not know it either.
         displaced: The running members whose clones a peer has accepted.
     """
 
@@ -74,6 +75,7 @@ class Losses:
         # The evidence of the nodes that were rebuilt although they have lost nothing.
         self._false_alarms: dict[str, str] = {}
         self.unaware: set[str] = set()
+        self.must_meet: set[str] = set()
         self.displaced: dict[str, None] = {}
         # Maps the nodes that run on an old image, and have not been rebuilt yet, to the time of their rollback.
         self._rolled_back_at: dict[str, float] = {}
@@ -99,6 +101,7 @@ class Losses:
                 self._lacks_data[name] = process.node.lacks_data() or is_behind
         self._pending = {name: is_repaired for name, is_repaired in self._pending.items() if not is_repaired()}
         self.unaware.intersection_update(self._pending, self._world.members())
+        self.must_meet &= self.unaware
         self._record_doubts()
 
     def _record_doubts(self) -> None:

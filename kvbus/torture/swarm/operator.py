@@ -67,6 +67,8 @@ class Operator:
         self._backups: dict[NodeIndex, _Backup] = {}
         # Faults that wait until the cluster can survive them. Each returns True once it has been applied.
         self._deferred: list[Callable[[], bool]] = []
+        # Faults that wait until a rolled-back node has met a peer that knows of the rollback.
+        self._held: list[Fault] = []
         self._joining: set[str] = set()
         self._removals: Counter[str] = Counter()
         self._truncating: set[str] = set()
@@ -76,6 +78,9 @@ class Operator:
 
     def apply(self, fault: Fault) -> None:
         """Apply one fault. A fault that concerns a node that is not a member has no effect."""
+        if self.losses.must_meet or self._held:
+            self._held.append(fault)
+            return
         kind, params = fault.kind, fault.params
         name, via = str(params.get("node", "")), str(params.get("via", ""))
         if kind in ("add_keyspace", "set_keyspace"):
@@ -126,6 +131,7 @@ class Operator:
         """Heal the network, repair the machines and start every member that is down. No running node is restarted."""
         self._has_ended = True
         self._deferred.clear()
+        self._held.clear()
         self._truncating.clear()
         self.clocks.correct_all()
         self.injector.apply(Fault(0.0, "heal"))
@@ -183,6 +189,9 @@ class Operator:
         if self._is_retired:
             return
         self.losses.poll()
+        held, self._held = self._held, []
+        for fault in held:
+            self.apply(fault)
         deferred, self._deferred = self._deferred, []
         self._deferred = [attempt for attempt in deferred if not attempt()] + self._deferred
         if self._has_ended:

@@ -2,6 +2,7 @@
 
 The fault waits until the cluster promises to notice it. Either every other member has seen the lost writes, or the node
 meets such a member as soon as it starts. One further member may lag behind, and all others may be out of reach.
+If one lags, the operator holds back all further faults until the node has learned of its rollback.
 """
 
 from __future__ import annotations
@@ -96,6 +97,8 @@ class Rollback:
             self._injector.apply(Fault(0.0, "partition", {"sides": name}))
         elif is_known_to_all and params["peers"] == "down":
             self._apply("kill", absent)
+        if not is_known_to_all:
+            self._losses.must_meet.add(self._name)
         self._restore(image)
         if params["peers"] in ("isolated", "down"):
             yield from self._sleep(_APART_SECONDS)
