@@ -379,6 +379,9 @@ def assemble(
     def is_time_disputed() -> bool:
         return clock is not None and clock.is_disputed
 
+    def awaits_time() -> bool:
+        return node.starting and clock is not None and clock.awaits_samples
+
     def take_shutdown_state(mode: str) -> bytes:
         return (shutdown_states or {}).pop(mode, b"")
 
@@ -390,6 +393,7 @@ def assemble(
         peer_supports=peer_supports,
         confirmed_ms=confirmed_ms,
         is_time_disputed=is_time_disputed,
+        awaits_time=awaits_time,
         take_shutdown_state=take_shutdown_state,
         reserved_votes=reserved_votes or ReservedVotes(),
         is_adopting=readiness.is_adopting,

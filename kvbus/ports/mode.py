@@ -146,6 +146,8 @@ class ModeContext:
     """The storage for Raft votes while the engine's disk is full."""
     is_adopting: Callable[[], bool] = lambda: False
     """Returns whether the cluster was restored from disk images, and has not yet agreed on the newest topology."""
+    awaits_time: Callable[[], bool] = lambda: False
+    """Returns whether the node has just started, and holds its clients' requests until it has compared its clock."""
     restored_at_ms: Callable[[], int] = lambda: 0
     """Returns 0, unless the node is being rebuilt because it has gone back in time.
 

@@ -19,7 +19,7 @@ from kvbus.core.request import DEFAULT_OPTIONS, Options, PeerOrigin, RequestColu
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
-from kvbus.errors import ClientError, Corrupt, StaleEpoch
+from kvbus.errors import ClientError, Corrupt, NoQuorum, StaleEpoch
 from kvbus.ports.mode import Limits, ModeContext
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import HEAD_BYTES, Head
@@ -105,6 +105,7 @@ class Coordinator:
         explainer = Explainer(context.me, topology, self.replies.guarantee)
         self.reads = ReadCoordinator(local, env, explain=explainer.explain, on_touch_read=self._write_touched)
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
+        self._awaits_time = context.awaits_time
         self.forwarder = Forwarder(env, topology)
 
     def open_keyspace(self, keyspace: Keyspace) -> None:
@@ -293,10 +294,18 @@ class Coordinator:
         for columns in forwarded.requests:
             # The request identifies its keyspace by name, but that keyspace may have been dropped and its name reused.
             # The keyspace number in the header detects this. Older releases send 0 as the number.
-            if head.space in (0, self._keyspaces[columns.keyspace].space):
+            error: ClientError
+            if head.space not in (0, self._keyspaces[columns.keyspace].space):
+                error = keyspace_dropped(columns.keyspace)
+            elif columns.options.ttl_ms and self._awaits_time():
+                # A wrong clock would give the value a wrong expiry time. The sender tries another replica.
+                message = "the replica has just started and has not confirmed its time; the write was not applied"
+                error = NoQuorum(message, details={"required": 1, "alive": 0})
+            else:
                 requests.append(columns)
-            elif (admitted := self._admit(columns, tick.now, out)) is not None:
-                self.replies.fail(admitted, keyspace_dropped(columns.keyspace), out)
+                continue
+            if (admitted := self._admit(columns, tick.now, out)) is not None:
+                self.replies.fail(admitted, error, out)
         return requests
 
 
