@@ -42,7 +42,7 @@ _ADVICE = "the restore is unfinished, so run the same command again"
 async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[str, list[Marker]]:
     """Return the markers of the unfinished restores into each keyspace."""
     replies = await with_retries([partial(client.get, MARKER_KEY, keyspace=name) for name in keyspaces])
-    values = [reply.values if reply else [] for reply in replies]
+    values = [[] if reply is None else reply.values for reply in replies]
     return {name: [*filter(None, map(Marker.decode, each))] for name, each in zip(keyspaces, values, strict=True)}
 
 
