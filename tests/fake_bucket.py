@@ -95,7 +95,7 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._fail(404, "NoSuchKey", "The specified key does not exist")
 
-    do_GET = do_PUT = do_POST = do_DELETE = _serve
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve
 
     def _fail(self, status, code, message):
         self._reply(status, _xml("Error", _xml("Code", code), _xml("Message", escape(message))).encode())
@@ -108,7 +108,7 @@ class _Handler(BaseHTTPRequestHandler):
         for name, value in headers.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(body)
+        self.wfile.write(b"" if self.command == "HEAD" else body)
 
 
 def _xml(tag, *content):

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from shutil import which
 from threading import Event
+from time import time
 
 import pytest
 
@@ -64,6 +65,13 @@ def tls_s3(tmp_path):
 
 def names(store):
     return [name for name, _ in store.files("objects")]
+
+
+def test_time_of_a_single_file_is_read_from_the_store(s3, connect):
+    store = connect(s3)
+    store.write("objects", "a", b"data")
+    assert store.changed_at("objects", "a") == pytest.approx(time(), abs=60)
+    assert store.changed_at("objects", "missing") is None
 
 
 def test_files_are_written_read_listed_and_deleted_without_bulk_deletes(s3, connect):
