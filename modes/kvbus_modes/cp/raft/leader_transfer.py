@@ -107,6 +107,11 @@ class LeaderTransfer:
         """Gather the facts about a group, and return its wanted leader."""
         topology, links, reachable = self._topology, self._links, self._links.reachable()
         nodes = topology.raft_owners[group_id]
+        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable() & ~links.crashed)
+        is_first = nodes[0] == topology.earlier_raft_owners[group_id][0] == self._me
+        if is_first and not (bad_voters or topology.leader_dc):
+            # This is the usual case, which needs no further facts.
+            return Choice(self._me)
         peers = [node for node in nodes if node != self._me and reachable >> node & 1]
         if not all(self._peer_supports(peer, RACK_LEADERS) for peer in peers):
             # Members that prefer different leaders would pass the leadership back and forth.
@@ -120,7 +125,6 @@ class LeaderTransfer:
             )
             for node in nodes
         ]
-        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable() & ~links.crashed)
         reach = _reach_of(reach_flags(topology, links)) or Reach.GOOD
         return wanted_leader(self._me, reach, owners, has_bad_voter=bad_voters != 0)
 
