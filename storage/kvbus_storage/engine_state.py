@@ -132,7 +132,8 @@ class EngineState:
         self._failure: OSError | None = None
         self._synced_at = clock()
         self._probe_at = self._last_sync_s = 0.0
-        self._sync_count = self._commit_count = self._failed_batches = 0
+        self._sync_count = self._failed_batches = 0
+        self._commit_count: int = 0
 
     def check_writable(self) -> None:
         """Check that the engine accepts writes.

@@ -112,7 +112,8 @@ class CommitLog(EngineState):
         self.recycles_segments = options.sync == "batch"
         self._has_spare = False
         # The number of commits before the open segment, and whether those of the last closed one were large on average.
-        self._first_commit, self._has_large_commits = 0, False
+        self._first_commit: int = 0
+        self._has_large_commits: bool = False
         self._is_closed = False
         # Whether the remains of a failed append follow the last record. The engine is read-only until they are gone.
         self._is_torn = False
