@@ -67,7 +67,7 @@ class HangDetector:
         self._topology, self._links, self._probe = topology, links, clock.query
         self._unanswered, self._round_trips = clock.unanswered, clock.round_trips
         self._peers: dict[NodeIndex, _Peer] = {}
-        self.check_at = self._checked_at = 0.0
+        self.check_at = self._checked_at = self._wake_at = 0.0
         self.has_suspects = False
         self.failing: NodeMask = 0
         self.late: NodeMask = 0
@@ -98,9 +98,9 @@ class HangDetector:
         """Request a step for the next probes.
 
         Two nodes that consider each other hung exchange nothing else, and a starved peer's frames would trigger the
-        checks just while that peer runs.
+        checks just while that peer runs. A peer that is already known to be hung needs fewer checks.
         """
-        out.wake(self.check_at)
+        out.wake(self._wake_at)
 
     def _check(self, now: float, out: Effects) -> list[NodeIndex]:
         """Send the probes that are due, and return the peers that have just timed out."""
@@ -136,6 +136,8 @@ class HangDetector:
                 state.waited_seconds, state.probed_at = 0.0, now
             if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
                 state.pause_seconds = 0.0
-        self.has_suspects = any(state.late_checks for state in self._peers.values())
+        suspects = mask_of([peer for peer, state in self._peers.items() if state.late_checks])
+        self.has_suspects = suspects != 0
+        self._wake_at = self.check_at if suspects & ~links.hung else now + _MAX_GAP_SECONDS
         links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
         return timed_out
