@@ -509,7 +509,7 @@ class Cluster(ABC):
         self._wait(self._describe_down_links, timeout_s)
 
     def wait_converged(self, timeout_s: float = DEFAULT_TIMEOUT_SECONDS) -> None:
-        """Wait until all peer links are up and all replicas hold the same data.
+        """Wait until all peer links are up, no replica is being rebuilt, and all replicas hold the same data.
 
         Args:
             timeout_s: The maximum wait, in seconds.
@@ -517,7 +517,9 @@ class Cluster(ABC):
         Raises:
             NotConverged: The wait timed out. The message lists the partitions that differ and their nodes.
         """
-        self._wait(lambda: self._describe_down_links() or self._describe_divergence(), timeout_s)
+        self._wait(
+            lambda: self._describe_down_links() or self._describe_learners() or self._describe_divergence(), timeout_s
+        )
 
     @abstractmethod
     def close(self) -> None:

@@ -245,6 +245,21 @@ def test_fixture_rolls_a_node_back(kvbus_cluster):
     assert kvbus_cluster.client("n1").get("key").values == [b"value"]
 
 
+@pytest.mark.kvbus(mode="sim", seed=1, keyspaces={"bank": "cp"})
+def test_wait_converged_waits_for_the_rebuild_of_a_rolled_back_node(kvbus_cluster):
+    kvbus_cluster.snapshot("n3")
+    kvbus_cluster.client("n1").put("key", "value", keyspace="bank")
+    kvbus_cluster.sleep(5)
+    with kvbus_cluster.partition("n3 | n1,n2"):
+        kvbus_cluster.roll_back("n3")
+        kvbus_cluster.sleep(3)
+    kvbus_cluster.wait_converged()
+
+    kvbus_cluster.kill("n1")
+    kvbus_cluster.kill("n2")
+    assert kvbus_cluster.client("n3").get("key", keyspace="bank", stale=True).value == b"value"
+
+
 def test_backup_of_an_unknown_node_is_refused():
     with pytest.raises(BadRequest, match="there are: n1, n2, n3"):
         back_up(cluster(), allows_stale=True, node="n9")
