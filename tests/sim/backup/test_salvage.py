@@ -97,6 +97,10 @@ def test_unapplied_deletes_and_conditions_take_effect():
         {"op": "cas", "key": b"absent", "value": b"carl", "rev": revision},
     ):
         client.ask({"ks": "bank", **fields}, replies.append, patience=2)
+    # The survivor receives the entries, but never learns that they are committed.
+    (log,) = [group.log for group in world.processes[survivor].node.modes["cp"].groups.values()]
+    world.timeline.run(2, until=lambda: log.last_index == log.applied_index + 3)
+    world.cut([(leader, survivor)])
     world.timeline.run(2, until=lambda: len(replies) == 3)
     destroy(world, leader)
     world.timeline.run(1)
