@@ -124,6 +124,10 @@ class RequestQueue:
         self._is_open = self._room > 0
         return True
 
+    def free_bytes(self) -> int:
+        """Return the bytes that the queue can still take from any client."""
+        return max(0, MAX_BYTES - self._bytes)
+
     def has_backlog_of(self, origin: ClientOrigin) -> bool:
         """Return whether a client has far more requests queued than a light client ever has."""
         count, used_bytes = self._usage.get(origin.routing_id, (0, 0))

@@ -21,7 +21,11 @@ import zmq
 from kvbus.runtime.transport.kernel_connections import Connection, received_bytes_by_descriptor
 
 MAX_UNREAD_BYTES = 32 << 20
-"""The most bytes that all clients together may send while the event loop does not empty the client socket."""
+"""The most bytes that all clients together may send while the event loop does not empty the client socket.
+
+The free space of the request queue is added to this. A long pause can make a client's heartbeat time out, so a burst
+that the node has room for must not be paused.
+"""
 PAUSE_SECONDS = 0.45
 """The length of an ordinary pause.
 
@@ -74,18 +78,22 @@ class BackPressure:
     A thread does this, because an overloaded loop polls too rarely, and a loop that is waiting for the disk does not
     poll at all. It throttles a client for two reasons:
 
-    - All clients together have sent ``MAX_UNREAD_BYTES``, and this client has sent more than a small share of them. It
-      stays paused.
+    - All clients together have sent too many bytes, and this client has sent more than a small share of them. It stays
+      paused.
     - The loop has reported a flood of requests, whose number matters more than their bytes. The client gets ordinary
       pauses until the loop has not reported it for two seconds. A node that is short of CPU time takes less during a
       pause than a client can send between two pauses, so the pause is then prolonged.
+
+    Args:
+        free_queue_bytes: Returns the bytes that the request queue could still take.
 
     Attributes:
         has_drained: The event loop sets this whenever it finds the socket empty, and the thread resets it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, free_queue_bytes: Callable[[], int]) -> None:
         self.has_drained = True
+        self._free_queue_bytes = free_queue_bytes
         self._is_running = False
         self._port = 0
         # The descriptors of the clients that the loop has reported, each with the bytes that it has taken from them.
@@ -150,7 +158,7 @@ class BackPressure:
                 self._release(descriptor)
                 earlier = 0
             self._unread[descriptor] += total - earlier
-        if self._unread.total() <= MAX_UNREAD_BYTES:
+        if self._unread.total() <= MAX_UNREAD_BYTES + self._free_queue_bytes():
             return
         self._alert_until = monotonic() + _ALERT_SECONDS
         # The clients that continue hold at most half of the limit together.

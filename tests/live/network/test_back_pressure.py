@@ -26,7 +26,7 @@ _MOST_MIB = 600
 @contextmanager
 def watched_router(host="127.0.0.1", **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
-    pressure, context, settings = BackPressure(), open_context(), SocketSettings(**options)
+    pressure, context, settings = BackPressure(lambda: 0), open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
