@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar, cast
+from zlib import crc32
 
 from kvbus.client.api.scan import ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, Transaction
@@ -118,13 +120,22 @@ class Pager(Generic[T]):
     def __init__(self, view: View[T], parts: tuple[Part, ...], cursor: str | None, limit: int) -> None:
         if type(limit) is not int or limit < 1:
             raise ValueError(f"limit must be an integer above 0, not {limit!r}")
-        try:
-            self._cursor = b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", "-_", validate=True) if cursor else None
-        except ValueError:
-            raise BadRequest("cursor must be the cursor of an earlier page") from None
         self._view, self._prefix, self._limit = view, view.keys.prefix_of(parts), limit
+        # A scan can continue from the position of another scan, and would then omit keys. A page's cursor therefore
+        # begins with a checksum of what it lists.
+        self._checksum = crc32(self._prefix, crc32(view.keyspace.encode())).to_bytes(4)
+        self._cursor = None if cursor in (None, "") else self._position_in(cursor)
         self._items: list[Item[T]] = []
         self._is_degraded = False
+
+    def _position_in(self, cursor: object) -> bytes:
+        """Return the scan's cursor that a page's cursor contains."""
+        if isinstance(cursor, str):
+            with suppress(ValueError):
+                decoded = b64decode(cursor + "=" * (-len(cursor) % 4), "-_", validate=True)
+                if decoded.startswith(self._checksum) and (position := decoded.removeprefix(self._checksum)):
+                    return position
+        raise BadRequest("cursor must be the cursor of an earlier page of this collection, with the same first parts")
 
     def next_scan(self) -> dict[str, Any]:
         """Return the arguments of ``scan_page``. Once the page is full, a scan only looks for a further key."""
@@ -140,7 +151,8 @@ class Pager(Generic[T]):
         """Process the result of ``scan_page``, and return the page if it is complete."""
         self._is_degraded |= scanned.degraded
         if self._cursor is not None and scanned.entries and len(self._items) >= self._limit:
-            return Page(self._items, urlsafe_b64encode(self._cursor).decode().rstrip("="), self._is_degraded)
+            cursor = urlsafe_b64encode(self._checksum + self._cursor).decode().rstrip("=")
+            return Page(self._items, cursor, self._is_degraded)
         self._items += map(self._view.item, scanned.entries)
         self._cursor = scanned.cursor
         return Page(self._items, None, self._is_degraded) if scanned.cursor is None else None

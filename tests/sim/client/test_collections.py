@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import count
@@ -186,12 +187,27 @@ def test_no_cursor_leads_to_the_keys_of_another_tenant(client, prefix, keyspace)
     for key in [(tenant, number) for tenant in "abc" for number in range(4)]:
         numbers.put(key, 1)
     own = urlsafe_b64decode(numbers.page(("b",), limit=1).cursor + "==")
-    others = [numbers.page((tenant,), limit=1).cursor for tenant in "ac"]
-    for cursor in (*others, urlsafe_b64encode(own[:2]).decode(), "AAA", "A", "é", "a b"):
-        try:
-            assert {key[0] for key, _ in numbers.page(("b",), cursor=cursor).items} <= {"b"}
-        except BadRequest:
-            assert cursor != "AAA" or not keyspace.endswith("keys")
+    others = [urlsafe_b64decode(numbers.page((tenant,), limit=1).cursor + "==") for tenant in "ac"]
+    # A user can copy the first four bytes, which identify the listing, to any position.
+    for forged in (*(own[:4] + other[4:] for other in others), own[:6], own[:4] + bytes(2)):
+        with suppress(BadRequest):
+            page = numbers.page(("b",), cursor=urlsafe_b64encode(forged).decode())
+            assert {key[0] for key, _ in page.items} <= {"b"}
+
+
+def test_cursor_of_another_listing_is_refused(client, prefix):
+    numbers = client.collection(prefix, int, keyspace="cp-one")
+    for number in range(3):
+        numbers.put(("a", number), number)
+    cursor = numbers.page(("a",), limit=1).cursor
+    for collection, parts, wrong in (
+        (numbers, ("b",), cursor),
+        (client.collection(f"other-{prefix}", int, keyspace="cp-one"), ("a",), cursor),
+        (client.collection(prefix, int, keyspace="ap-one"), ("a",), cursor),
+        *((numbers, ("a",), each) for each in (cursor[:6], "AAA", "A", "é", "a b", 5, cursor.encode())),
+    ):
+        with pytest.raises(BadRequest, match="cursor of an earlier page"):
+            collection.page(parts, cursor=wrong)
 
 
 def test_mistakes_are_refused_with_the_remedy(client, prefix):
