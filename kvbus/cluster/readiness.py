@@ -115,6 +115,16 @@ class Readiness:
         """Return the members that have not accepted this process, or that have a newer topology."""
         return self._others() & ~self._accepted_by | self.peers_ahead()
 
+    def adoption_wait(self) -> str:
+        """Return what the adoption is waiting for, or an empty string if the node is not adopting."""
+        if not self.is_adopting():
+            return ""
+        names = ", ".join(self._topology.names(self.unmet_members())) or "all members to meet each other"
+        return (
+            f"the adopted cluster is waiting for {names}; run kvbus adopt with the same token on every member and "
+            "start it, or start a member that has no snapshot with an empty data directory"
+        )
+
     def _check_cluster(self, foreign: NodeMask) -> None:
         """Stop serving if more peers belong to another cluster than to this node's own.
 
@@ -123,10 +133,15 @@ class Readiness:
         """
         own = self._accepted_by & self._others() & ~foreign
         if not self._accepted_by or foreign.bit_count() > max(own.bit_count(), 1):
+            names = ", ".join(self._topology.names(foreign))
+            remedy = (
+                "run kvbus adopt with the same token on all nodes of this copy, and check the member addresses"
+                if self.is_adopting()
+                else "if it is left over from an earlier cluster, start this node with an empty one; if those nodes "
+                "have lost their data instead, keep it and see docs/operations/recovery.md"
+            )
             self._links.record_misplacement(
-                f"this node's data directory belongs to another cluster than {', '.join(self._topology.names(foreign))}"
-                "; if it is left over from an earlier cluster, start this node with an empty one; if those nodes have "
-                "lost their data instead, keep it and see docs/operations/recovery.md"
+                f"this node's data directory belongs to another cluster than {names}; {remedy}"
             )
 
     def confirm_address(self, now: float) -> None:

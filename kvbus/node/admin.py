@@ -100,6 +100,10 @@ class NodeView(Protocol):
         """Return counters and gauges by name."""
         ...
 
+    def adoption_wait(self) -> str:
+        """Return what the adoption is waiting for, or an empty string if the node is not adopting."""
+        ...
+
     def mode_lacks_data(self, mode: str) -> bool:
         """Return whether the node has yet to receive data of ``mode``."""
         ...
@@ -235,6 +239,7 @@ class AdminRequests:
             **({"stopping": True} if tick.is_stopping else {}),
             "previous_us": True,
             **({"not_accepted": node.links.rejected_reason} if node.links.is_refused else {}),
+            **({"adopting": wait} if (wait := node.adoption_wait()) else {}),
             "limits": {
                 "key_bytes": limits.key_bytes,
                 "value_bytes": limits.value_bytes,

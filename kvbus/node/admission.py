@@ -188,12 +188,10 @@ class Admission:
         return admitted
 
     def _reject_all(self, tick: Tick, out: Effects) -> Tick:
-        reason = "the node is leaving the cluster"
-        if tick.is_stopping:
-            reason = "the node is stopping"
-        elif self._readiness.is_adopting():
-            reason = "the adopted cluster is waiting for all its members"
-        error = ShuttingDown(f"{self._links.rejected_reason or reason}; try another node")
+        reason = "the node is stopping" if tick.is_stopping else "the node is leaving the cluster"
+        error = ShuttingDown(
+            self._readiness.adoption_wait() or f"{self._links.rejected_reason or reason}; try another node"
+        )
         for columns in tick.requests:
             reject(columns, error, out)
         for scan in tick.scans:

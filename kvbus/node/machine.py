@@ -543,6 +543,10 @@ class Node:
         """Return whether this node can serve clients. A rolling restart waits for this before it stops another node."""
         return not self.unready_reasons()
 
+    def adoption_wait(self) -> str:
+        """Return what the adoption is waiting for, or an empty string if the node is not adopting."""
+        return self._readiness.adoption_wait()
+
     def unready_reasons(self) -> dict[str, str]:
         """Return why this node is not ready: an explanation for each reason code. Empty if it is ready."""
         reasons: dict[str, str] = {}
@@ -552,12 +556,8 @@ class Node:
             reasons["stopping"] = "the node is stopping"
         if self.links.rejected_reason:
             reasons["not_accepted"] = self.links.rejected_reason
-        if self._readiness.is_adopting():
-            names = ", ".join(self.topology.names(self._readiness.unmet_members())) or "all members to meet each other"
-            reasons["adopting"] = (
-                f"the adopted cluster is waiting for {names}; run kvbus adopt with the same token on every member and "
-                "start it, or start a member that has no snapshot with an empty data directory"
-            )
+        if wait := self.adoption_wait():
+            reasons["adopting"] = wait
         if not self._readiness.has_current_topology():
             reasons["outdated_topology"] = (
                 "the node's topology may be outdated; if this lasts, start the members that are down, and check this "

@@ -136,7 +136,7 @@ def member_state(node: NodeView, report: NodeReport) -> MemberState:
 def _absences(survey: Survey) -> Iterator[Finding]:
     for node in survey.members:
         report = survey.reports[node.name]
-        if reason := report.hello.get("not_accepted"):
+        if reason := report.hello.get("not_accepted") or report.hello.get("adopting"):
             yield Finding("member", node.name, f"{node.name} serves no clients, because {reason}")
         elif problem := member_state(node, report).problem:
             detail = f" ({report.error})" if report.error else ""

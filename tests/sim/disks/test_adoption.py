@@ -9,6 +9,7 @@ from kvbus.errors import ConfigError, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.rebalancing import wait_for
 from tests.sim.rollback_matrix import KEYS, Ledger, await_ready, cluster, restart
+from tests.sim.surveys import survey_of
 
 
 def events(world, event):
@@ -101,6 +102,11 @@ def test_node_without_the_token_is_refused_until_it_is_adopted(token):
     assert ready(world) == []
     assert not any(link.is_up for link in world.processes["n3"].peers.values())
     assert any("were not adopted with the same token" in event for _, _, event, _ in world.trace.events)
+    assert "waiting for n3; run kvbus adopt with the same token" in survey_of(world).reports["n1"].hello["adopting"]
+    with pytest.raises(ShuttingDown, match="run kvbus adopt with the same token"):
+        world.client("n1").get(b"key")
+    if token:
+        assert "run kvbus adopt" in world.processes["n3"].node.unready_reasons()["not_accepted"]
     world.kill("n3")
     adopt_and_start(world, ["n3"])
     await_ready(world)

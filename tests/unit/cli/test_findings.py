@@ -171,6 +171,13 @@ def test_wrong_or_unconfirmed_clock_is_a_finding(stats, expected):
     assert [message.partition(", ")[0] for message in messages] == expected
 
 
+def test_adopted_node_says_what_it_is_waiting_for():
+    waiting = account("n2")
+    waiting.hello["adopting"] = "the adopted cluster is waiting for n3"
+    messages = findings_for({"default": AP}, [view(name) for name in NAMES], account("n1"), waiting, account("n3"))
+    assert messages == ["n2 serves no clients, because the adopted cluster is waiting for n3"]
+
+
 def test_node_that_its_peers_refuse_gets_no_advice_about_clocks():
     refused = account("n2", stats={"clock_confirmed": 0})
     refused.hello["not_accepted"] = "its keyspaces differ"
