@@ -60,7 +60,7 @@ class BlockLayout(NamedTuple):
 
 
 class DataBlock:
-    """A searchable block. ``data`` must be a valid encoded block. ``uses`` counts hits for the block cache.
+    """A searchable block. ``data`` must begin with a valid encoded block. ``uses`` counts hits for the block cache.
 
     A block consists of few Python objects, because each object that a search touches can cause a CPU cache miss.
 
@@ -79,6 +79,11 @@ class DataBlock:
     def memory_bytes(self) -> int:
         """The approximate memory usage of the block in a cache."""
         return len(self.data) + _OBJECT_BYTES
+
+    @property
+    def has_one_entry(self) -> bool:
+        """Whether the block has a single entry, as the block of a large record does."""
+        return self._layout.entries == 1
 
     def find(self, key: bytes) -> bytes | None:
         """Return the record at ``key``, TOMBSTONE for a tombstone, or None."""

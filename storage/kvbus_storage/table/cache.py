@@ -4,6 +4,9 @@ New blocks enter a small queue. When a block reaches the end of that queue, it m
 cache hit, and is evicted otherwise. When a block reaches the end of the main queue, it is reinserted there if it has
 had a hit. A block that is read again soon after its eviction from the small queue enters the main queue directly.
 
+The block of a large record skips the small queue of a full cache, and counts as evicted from it at once. Most such
+blocks are read only once, and the next read can then reuse their memory while the CPU still caches it.
+
 Source: Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023), S3-FIFO.
 """
 
@@ -16,6 +19,7 @@ from weakref import ref
 from kvbus_storage.table.block import DataBlock
 
 _SMALL_DIVISOR = 10
+_LARGE_BLOCK_BYTES = 8 << 10
 _MAX_USES = 3
 _MAX_REINSERTIONS = 64
 """The maximum number of blocks that are promoted or reinserted per eviction."""
@@ -71,17 +75,25 @@ class BlockCache:
         ``number`` identifies the block among the blocks of all tables.
         """
         self.misses += 1
-        blocks[index] = block
         size = block.memory_bytes
         entry = block, ref(blocks), index, number
         if number in self._ghosts:
             del self._ghosts[number]
             self._main.append(entry)
             self._main_bytes += size
+        elif size >= _LARGE_BLOCK_BYTES and block.has_one_entry and self.used_bytes + size > self._budget_bytes:
+            self._add_ghost(number)
+            return
         else:
             self._small.append(entry)
             self._small_bytes += size
+        blocks[index] = block
         self._make_room()
+
+    def _add_ghost(self, number: int) -> None:
+        self._ghosts[number] = None
+        if len(self._ghosts) > len(self._small) + len(self._main):
+            self._ghosts.popitem(last=False)
 
     def _make_room(self) -> None:
         reinsertions = 0
@@ -106,9 +118,7 @@ class BlockCache:
             self._main_bytes += size
             return False
         _uncache(entry)
-        self._ghosts[entry[3]] = None
-        if len(self._ghosts) > len(self):
-            self._ghosts.popitem(last=False)
+        self._add_ghost(entry[3])
         return True
 
     def _evict_from_main(self, may_reinsert: bool) -> bool:

@@ -16,8 +16,8 @@ from kvbus.core.columns import ColumnError, count_items, pack_column, unpack_ful
 from kvbus_storage.checksum import extend
 from kvbus_storage.file_names import NumberedNames
 from kvbus_storage.format_error import FormatError, VersionError
-from kvbus_storage.table.block import common_bytes
-from kvbus_storage.table.compression import Compression, compress, decompress
+from kvbus_storage.table.block import DataBlock, common_bytes
+from kvbus_storage.table.compression import Compression, StoredAs, compress, decompress
 
 VERSION = 1
 _MAGIC = b"KVBUSTBL"
@@ -80,6 +80,17 @@ def decode_stored(data: bytes) -> bytes:
         return decompress(data[:-_TRAILER_BYTES], data[-_TRAILER_BYTES])
     except ValueError as error:
         raise FormatError(str(error)) from error
+
+
+def decode_data_block(data: bytes) -> DataBlock:
+    """Decode a stored data block. An uncompressed block keeps its trailer, because removing it would copy the block.
+
+    Raises:
+        FormatError: The block fails its checksum or cannot be decompressed.
+    """
+    if len(data) > _TRAILER_BYTES and data[-_TRAILER_BYTES] == StoredAs.PLAIN and extend(0, data) == _RESIDUE:
+        return DataBlock(data)
+    return DataBlock(decode_stored(data))
 
 
 def stored_as(data: bytes) -> int:

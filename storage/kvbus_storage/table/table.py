@@ -26,6 +26,7 @@ from kvbus_storage.table.format import (
     Footer,
     Index,
     count_blocks,
+    decode_data_block,
     decode_footer,
     decode_index,
     decode_stored,
@@ -75,6 +76,7 @@ class Table:
         "_encoded_index",
         "_first_number",
         "_has_corrupt_times",
+        "_name",
         "_separators",
         "bloom",
         "corrupt_offsets",
@@ -99,7 +101,7 @@ class Table:
         directory: Directory | None = None,
     ) -> None:
         self.meta = meta
-        self.number = meta.number
+        self.number, self._name = meta.number, table_name(meta.number)
         self.first_key = meta.first_key
         self.last_key = meta.last_key
         self.deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
@@ -204,7 +206,7 @@ class Table:
         """Return the earliest death and the newest write of each block of a section. Corrupt times are unknown."""
         if section.stored_bytes and not self._has_corrupt_times:
             try:
-                return read_section(self.file, section, table_name(self.number))
+                return read_section(self.file, section, self._name)
             except CorruptionError as error:
                 logger.error(_WITHOUT_TIME_INDEX, error)
                 self._has_corrupt_times = True
@@ -262,7 +264,7 @@ class Table:
         try:
             index = decode_index(self._encoded_index)
         except FormatError as error:
-            raise CorruptionError(f"the table's index {error}", table_name(self.number), 0) from error
+            raise CorruptionError(f"the table's index {error}", self._name, 0) from error
         if index.separators:
             self._encoded_index = b""
         self._separators, self._bounds = index.separators, index.bounds
@@ -273,7 +275,7 @@ class Table:
         if last - first == 1:
             return self.entries(first)
         try:
-            return read_entries(self.file, self._bounds, first, last, table_name(self.number))
+            return read_entries(self.file, self._bounds, first, last, self._name)
         except CorruptionError as error:
             self._record_corruption(error)
             raise
@@ -282,7 +284,7 @@ class Table:
         bounds = self._bounds
         begin = bounds[index]
         try:
-            return _decoded(self.file.read(begin, bounds[index + 1] - begin), table_name(self.number), begin)
+            return _decoded(self.file.read(begin, bounds[index + 1] - begin), self._name, begin)
         except CorruptionError as error:
             self._record_corruption(error)
             raise
@@ -457,7 +459,7 @@ def read_entries(
 
 def _decoded(stored: bytes, name: str, offset: int) -> DataBlock:
     try:
-        return DataBlock(decode_stored(stored))
+        return decode_data_block(stored)
     except FormatError as error:
         raise CorruptionError(f"the block {error}", name, offset) from error
 

@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvbus_storage.format_error import FormatError
 from kvbus_storage.table.block import DataBlock, encode_block
 from kvbus_storage.table.bloom import BITS_PER_KEY, Filter, hash_key
 from kvbus_storage.table.cache import BlockCache, Blocks
 from kvbus_storage.table.compression import Compression
-from kvbus_storage.table.format import decode_stored, encode_stored
+from kvbus_storage.table.format import decode_data_block, decode_stored, encode_stored
 from kvbus_storage.tombstone import TOMBSTONE
 
 LIKE_THE_MARK = b"\0kvbus removed\0"
@@ -224,3 +225,24 @@ def test_skewed_reads_are_served_mostly_from_the_cache() -> None:
     hits = sum(reader.ask(int(random.paretovariate(1.0)) % 20_000) for _ in range(20_000))
     assert hits > 18_000
     assert reader.cache.misses == 20_000 - hits
+
+
+def test_full_cache_admits_a_large_record_at_its_second_read() -> None:
+    reader = Reader(200_000)
+    for number in range(1000):
+        reader.ask(number, 10_000)
+    assert list(reader.kept()) == list(range(19))
+    assert [reader.ask(5000, 10_000) for _ in range(3)] == [False, False, True]
+    assert reader.cache.used_bytes <= 200_000
+
+
+@pytest.mark.parametrize("how", ["none", "lz4"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_stored_data_block_yields_its_entries_unless_a_byte_is_corrupt(how: Compression, count: int) -> None:
+    keys, records = [b"key%d" % number for number in range(count)], [bytes(100 + number) for number in range(count)]
+    stored = encode_stored(encode_block(keys, records), how)
+    assert decode_data_block(stored).entries() == (keys, records)
+    assert decode_data_block(stored).find(keys[-1]) == records[-1]
+    for at in range(len(stored)):
+        with pytest.raises(FormatError, match="fails its check"):
+            decode_data_block(stored[:at] + bytes([stored[at] ^ 1]) + stored[at + 1 :])
