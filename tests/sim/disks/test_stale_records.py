@@ -1,5 +1,8 @@
 """A rolled-back node is rebuilt like an empty one, unless its records may be needed."""
 
+import pytest
+
+from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.rollback_matrix import KEYS, await_ready, restart
 from tests.sim.worlds import settled_world
@@ -77,6 +80,33 @@ def test_rolled_back_node_keeps_its_records_if_another_owner_is_rebuilding():
     world.timeline.run(3)
     await_ready(world)
     assert world.client("n2").get(b"rare", cl="all").values == [b"value"]
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_write_through_a_rolled_back_node_keeps_the_last_replica_of_its_key(replicas):
+    keyspaces = {"default": Keyspace(name="default", typed=True, n=replicas, r=1, w=1)}
+    world = settled_world(3, seed=1, partitions=8, replicas=replicas, tombstone_grace_seconds=4, keyspaces=keyspaces)
+    await_ready(world)
+    key = next(key for key in KEYS if {*world.owners("default", key)} == {*["n1", "n2"][:replicas]})
+    world.client("n1").incr(key, 1000, cl="all")
+    image = world.take_image("n1")
+    world.client("n1").incr(key, 0, cl="all")
+    world.timeline.run(6)
+    # The node cannot examine the other owners while a member is down.
+    world.kill("n3")
+    world.roll_back("n1", image)
+    world.timeline.run(3)
+    assert world.processes["n1"].node.stats()["rolled_back"]
+    if replicas == 2:
+        world.skip_directory_wait()
+        world.roll_back("n2", MemoryDisk())
+        world.timeline.run(3)
+    for _ in range(2):
+        world.client("n1").incr(key, 1)
+    world.start("n3")
+    world.timeline.run(3)
+    await_ready(world)
+    assert world.client("n3").incr(key, 0, cl="all") == 1002
 
 
 def test_hints_in_an_image_revive_no_deleted_key():

@@ -82,7 +82,8 @@ class PlainRules(WriteRules):
         """
         keys, contexts = versions.located.engine_keys, versions.located.columns.contexts
         reported = [index for index, key in enumerate(keys) if key in extra_siblings and contexts[index] is None]
-        stored_records = self._replica.current_records([keys[index] for index in reported])
+        reported_keys = [keys[index] for index in reported]
+        stored_records = self._replica.without_stale(reported_keys, self._replica.current_records(reported_keys))
         known: dict[int, bytes | None] = {}
         for index, stored in zip(reported, stored_records, strict=True):
             record = stored and merge(stored, extra_siblings[keys[index]])

@@ -111,7 +111,7 @@ class TypedRules(WriteRules):
         repeated: dict[int, bytes] = {}
         for indices in _by_key(keys, reported):
             key, first = keys[indices[0]], versions.records[indices[0]]
-            (stored,) = self._replica.current_records([key])
+            (stored,) = self._replica.without_stale([key], self._replica.current_records([key]))
             if stored is None or not Context.from_bytes(read(stored, 0)[1]).contains(spans(first)[0].dot):
                 # The local record has been purged since. A version that built on the reported record could reuse a dot.
                 continue

@@ -65,6 +65,9 @@ class WriteRules:
         Raises:
             ReadOnly: The disk is full, and the write must not be sent.
         """
+        if self._replica.stale_before:
+            # The rows lack the stale versions, of which this node may have the last replica.
+            return self._replica.store_merged(rows.located.engine_keys, rows.records, out)
         return self._replica.store(rows.located.engine_keys, rows.records, payload, rows.previous, out)
 
     def flags(self, versions: Versions) -> int:

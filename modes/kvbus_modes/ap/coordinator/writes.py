@@ -11,7 +11,6 @@ versions, and they decide which writes are repeated if a replica reports version
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from math import ceil
 from typing import Final
@@ -134,10 +133,6 @@ class WriteCoordinator:
             for chosen in (sorted(set(range(len(keys))).difference(blind)), blind):
                 self.start(located.select(chosen), keyspace, requirement, now, wall_ms, out)
             return
-        if self._replica.stale_before:
-            # The new records would carry the stale versions to the other replicas. A full disk fails the write below.
-            with suppress(ReadOnly):
-                self._replica.discard_stale(keys)
         try:
             current = self._replica.multi_get(keys)
         except CorruptionError as error:
@@ -215,6 +210,8 @@ class WriteCoordinator:
         wall_ms: int,
         out: Effects,
     ) -> None:
+        if self._replica.stale_before and located.replicas.mask != self._my_bit:
+            current = self._replica.without_stale(located.engine_keys, current)
         is_fallback = located.replicas.fallbacks & self._my_bit != 0
         rules = self._typed_rules if keyspace.typed else self._plain_rules
         versions = rules.make(located, keyspace, current, is_fallback, wall_ms, out)

@@ -13,7 +13,8 @@ Each partition is handled in one of these ways:
   The result equals that of a rebuild from an empty directory, but the equal keys are not transferred.
 - If the node has the records only as hints, it discards all stale versions.
 
-Until all partitions are done, the node starts and serves no other repair, handoff or move.
+Until all partitions are done, the node starts and serves no other repair, handoff or move. A write that it
+coordinates neither passes on the stale versions of its key nor discards them.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from kvbus_modes.ap.repair.background import (
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.reconciliation import Direction, Step
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.record import since
+from kvbus_modes.ap.versions.record import split_at
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS
 
 _TASK = "stale records"
@@ -157,7 +158,7 @@ class StaleRecordFilter:
 
     def _has_stale_versions(self, prefix: bytes) -> Generator[None, bytes, bool]:
         for pairs, _, is_time_up in self._anti_entropy.trees.slices(prefix, prefix + AFTER_ALL, 0):
-            if any(since(record, self._replica.stale_before) != record for _, record in pairs):
+            if any(split_at(record, self._replica.stale_before)[0] for _, record in pairs):
                 return True
             if is_time_up:
                 yield None

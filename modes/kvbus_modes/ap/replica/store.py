@@ -29,7 +29,7 @@ from kvbus_modes.ap.versions.context import Dot
 from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted, may_die
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
-from kvbus_modes.ap.versions.record import since, spans
+from kvbus_modes.ap.versions.record import spans, split_at
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
@@ -365,12 +365,13 @@ class Replica:
             ValueError: The siblings cannot be merged into one record. Nothing was stored.
         """
         if keys:
-            current = self.current_records(keys)
-            merged = [
-                record if local is None else merge(record, local)
-                for record, local in zip(records, current, strict=True)
-            ]
-            self.store(keys, merged, write_payload(keys, merged), None, out)
+            self.store_merged(keys, records, out)
+
+    def store_merged(self, keys: list[bytes], records: list[bytes], out: Effects) -> Lsn:
+        """Merge valid ``records`` with the readable local ones, and store the results. See :meth:`repair`."""
+        pairs = zip(records, self.current_records(keys), strict=True)
+        merged = [record if local is None else merge(record, local) for record, local in pairs]
+        return self.store(keys, merged, write_payload(keys, merged), None, out)
 
     def purge_unchanged(self, keys: list[bytes], records: list[bytes]) -> int:
         """Purge those ``records`` that are still current, without leaving tombstones. Return how many were purged.
@@ -399,6 +400,22 @@ class Replica:
             self.changes.record(keys, list(current.values()), None)
             note_removed(self._epoch_lease, current.values())
 
+    def without_stale(self, keys: list[bytes], records: list[bytes | None]) -> list[bytes | None]:
+        """Return the local ``records`` of ``keys`` without their stale versions, which a write must not pass on."""
+        if not self.stale_before:
+            return records
+        return [
+            self._without_stale(record) if record and key[:ENGINE_HEAD_BYTES] not in self.filtered else record
+            for key, record in zip(keys, records, strict=True)
+        ]
+
+    def _without_stale(self, record: bytes) -> bytes | None:
+        stale, rest = split_at(record, self.stale_before)
+        if stale and self._epoch_lease.continues(stale):
+            # Only a wrong clock makes a version of this lease stale, but its dot must never be issued again.
+            self._epoch_lease.end()
+        return rest
+
     def discard_stale(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """Remove the stale versions of ``keys``, and return the previous records of the keys that had some.
 
@@ -407,16 +424,12 @@ class Replica:
         Raises:
             ReadOnly: The disk is full.
         """
-        keys = [key for key in dict.fromkeys(keys) if key[:ENGINE_HEAD_BYTES] not in self.filtered]
         current = {key: record for key, record in zip(keys, self.current_records(keys), strict=True) if record}
-        kept = {key: rest for key, record in current.items() if (rest := since(record, self.stale_before)) != record}
+        kept = {key: rest for key, record in current.items() if (rest := self._without_stale(record)) != record}
         if reduced := {key: rest for key, rest in kept.items() if rest}:
             reduced_keys, records = list(reduced), list(reduced.values())
             self.store(reduced_keys, records, write_payload(reduced_keys, records), None, Effects())
         self.remove({key: current[key] for key in kept if key not in reduced})
-        if kept:
-            # Only a wrong clock makes a version of this lease stale, but its dot must never be issued again.
-            self._epoch_lease.end()
         return {key: current[key] for key in kept}
 
     def restore_shared(self, discarded: dict[bytes, bytes]) -> None:

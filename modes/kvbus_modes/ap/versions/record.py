@@ -117,10 +117,13 @@ def latest(record: bytes, sibling_spans: Sequence[Span]) -> Span:
     return max(sibling_spans, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
 
 
-def since(record: bytes, timestamp: int) -> bytes | None:
-    """Return ``record`` without the siblings that are older than ``timestamp``, or None if it has no others."""
-    kept = [span for span in spans(record) if SIBLING.unpack_from(record, span.begin)[3] >= timestamp]
-    return assemble([record[span.begin : span.end] for span in kept]) if kept else None
+def split_at(record: bytes, timestamp: int) -> tuple[bytes | None, bytes | None]:
+    """Return a record of the siblings that are older than ``timestamp``, and one of the others. None has no sibling."""
+    older, newer = list[bytes](), list[bytes]()
+    for span in spans(record):
+        is_older = SIBLING.unpack_from(record, span.begin)[3] < timestamp
+        (older if is_older else newer).append(record[span.begin : span.end])
+    return assemble(older) if older else None, assemble(newer) if newer else None
 
 
 def timestamp_and_expiry(data: bytes, begin: int) -> tuple[int, float]:
