@@ -122,7 +122,7 @@ class Readiness:
         names = ", ".join(self._topology.names(self.unmet_members())) or "all members to meet each other"
         return (
             f"the adopted cluster is waiting for {names}; run kvbus adopt with the same token on every member and "
-            "start it, or start a member that has no snapshot with an empty data directory"
+            "start it, or start a member that has no snapshot with an empty data directory and [cluster] join"
         )
 
     def _check_cluster(self, foreign: NodeMask) -> None:

@@ -92,10 +92,18 @@ def with_file_addresses(document: Document, config: NodeConfig) -> Document:
 
     Raises:
         ConfigError: The file has new addresses and omits a member, which the node would dial in the original cluster.
+            Or it returns this node to its founding address, which the other members cannot tell from their files.
     """
-    if not lists_new_addresses(config, document):
+    if not (changed := lists_new_addresses(config, document)):
         return document
     listed = {member.name: member for member in config.members}
+    if changed == [config.name] and _addresses(listed[config.name]) in map(_addresses, document.founders):
+        recorded = next(entry.member for entry in reversed(document.entries) if entry.member.name == config.name)
+        raise ConfigError(
+            f"{config.name} has moved since the cluster was created, but the configuration has its first address; "
+            f"restore {config.name} at {recorded.client} and move it after the adoption, or give it a new address in "
+            "the file of every node"
+        )
     names = [document.entries[node].member.name for node in document.current_members()]
     if missing := [name for name in names if name not in listed]:
         raise ConfigError(

@@ -103,3 +103,9 @@ def test_adopted_node_that_moves_later_states_its_lineage():
 def test_translated_id_does_not_depend_on_the_lineages_in_between():
     first, second, node_id = lineage_of("a"), lineage_of("b"), "0" * 31 + "7"
     assert translate_id(translate_id(node_id, "", first), first, second) == translate_id(node_id, "", second) != node_id
+
+
+def test_member_that_has_moved_cannot_be_adopted_at_its_founding_address():
+    # The other members' files are unchanged too, so they would keep dialling the recorded address.
+    with pytest.raises(ConfigError, match=r"restore n1 at moved/n1:0"):
+        adopt_directory(grown_directory(member("n1", "moved")), listing("old"), "monday")
