@@ -6,15 +6,17 @@ therefore imports only the standard library.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable
-from functools import update_wrapper
+from functools import cache, update_wrapper
+from importlib.metadata import PackageNotFoundError, version
 from inspect import currentframe
 from pkgutil import resolve_name
 from typing import Any, Protocol
 
 BOUND_AT_IMPORT = ("sleep", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
-"""time-machine moves ``time.time`` wherever it is bound, but it leaves these functions alone."""
+"""time-machine moves ``time.time`` wherever it is bound, but since version 3 it leaves these functions alone."""
 _ON_REAL_TIME = frozenset(
     {"_pytest", "asyncio", "freezegun", "hypothesis", "kvbus", "multiprocessing", "queue", "subprocess", "trio"}
 )
@@ -69,10 +71,20 @@ class _Replacement:
 REPLACEMENTS = {name: _Replacement(name) for name in (*BOUND_AT_IMPORT, "time")}
 
 
+@cache
+def _left_to_time_machine() -> tuple[str, ...]:
+    """Return the functions that must stay built in, because time-machine 2.13 to 2.19 patches them as C functions."""
+    try:
+        release = tuple(map(int, re.findall(r"\d+", version("time-machine") or "")[:2]))
+    except PackageNotFoundError:
+        return ()
+    return ("monotonic", "monotonic_ns") if (2, 13) <= release < (3, 0) else ()
+
+
 def install(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
-    """Replace the named functions, except for those that a test has replaced itself."""
+    """Replace the named functions, except for those that a test has replaced itself or that time-machine moves."""
     for name in names:
-        if getattr(time, name) is REPLACEMENTS[name].real:
+        if getattr(time, name) is REPLACEMENTS[name].real and name not in _left_to_time_machine():
             setattr(time, name, REPLACEMENTS[name])
 
 

@@ -23,7 +23,7 @@ from unittest.mock import patch
 
 from kvbus.sim.clock import WALL_EPOCH_MS
 from kvbus.testing.harness.virtual_time import VirtualTime
-from kvbus.testing.time_functions import REPLACEMENTS, followed, install, is_on_real_time, uninstall
+from kvbus.testing.time_functions import BOUND_AT_IMPORT, REPLACEMENTS, followed, install, is_on_real_time, uninstall
 
 Start = tuple[float, float]
 """The first readings of the wall clock and the monotonic clock, in seconds."""
@@ -195,16 +195,20 @@ class ApplicationClocks:
         self._advance_to(monotonic)
 
     def _install(self, stack: ExitStack) -> None:
-        install(REPLACEMENTS)
-        stack.callback(uninstall, ["time"])
+        names = [*BOUND_AT_IMPORT]
+        uninstall(["time"])
         if find_spec("time_machine") is not None:
             import time_machine
 
-            if not time_machine.escape_hatch.is_travelling() and time.time is REPLACEMENTS["time"]:
+            if not time_machine.escape_hatch.is_travelling() and time.time is REPLACEMENTS["time"].real:
                 traveller = stack.enter_context(time_machine.travel(self._wall, tick=False))
                 stack.enter_context(patch.object(self, "_traveller", traveller))
+                # time-machine needs the built-in function when its outermost travel starts and when it stops.
+                names.append("time")
+                stack.callback(uninstall, ["time"])
+        install(names)
         if (freezegun := sys.modules.get("freezegun")) is not None:
-            _outlast_freezegun(stack, type(freezegun.freeze_time()))
+            _outlast_freezegun(stack, type(freezegun.freeze_time()), names)
         wait = threading.Condition.wait
 
         def wait_and_advance(condition: threading.Condition, timeout: float | None = None) -> bool:
@@ -230,12 +234,12 @@ def _is_called_by_application() -> bool:
     return not is_on_real_time(module)
 
 
-def _outlast_freezegun(stack: ExitStack, freezer: Any) -> None:
+def _outlast_freezegun(stack: ExitStack, freezer: Any, names: list[str]) -> None:
     """Replace the functions again whenever freezegun stops, because it puts the original ones back."""
     stop = freezer.stop
 
     def stop_and_replace(instance: object) -> None:
         stop(instance)
-        install(REPLACEMENTS)
+        install(names)
 
     stack.enter_context(patch.object(freezer, "stop", stop_and_replace))

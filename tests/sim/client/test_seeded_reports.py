@@ -277,6 +277,40 @@ def test_a_missing_time_machine_is_reported_and_fails_no_test(pytester, run):
     result.stdout.fnmatch_lines(["*did not follow virtual time; run pip install time-machine"])
 
 
+@pytest.mark.parametrize(("version", "patches_monotonic"), [("2.12.0", False), ("2.13.0", True), ("2.19.0", True)])
+def test_time_machine_patches_only_built_in_functions(pytester, run, version, patches_monotonic):
+    """Old versions write into these functions as C structures, which crashes the process if they are other objects."""
+    (pytester.mkdir(f"time_machine-{version}.dist-info") / "METADATA").write_text(f"Version: {version}")
+    pytester.makepyfile(
+        f"""
+        import time
+        from inspect import isbuiltin
+        import _time_machine, freezegun, time_machine
+
+        def checked(function):
+            def call():
+                assert isbuiltin(time.time)
+                assert isbuiltin(time.monotonic) == isbuiltin(time.monotonic_ns) == {patches_monotonic}
+                function()
+            return call
+
+        _time_machine.patch, _time_machine.unpatch = checked(_time_machine.patch), checked(_time_machine.unpatch)
+
+        def test_unrelated():
+            with time_machine.travel(0, tick=False):
+                assert time.time() == 0
+
+        def test_simulated(kvbus_cluster):
+            with freezegun.freeze_time():
+                pass
+            before = time.time()
+            kvbus_cluster.sleep(5)
+            assert round(time.time() - before) == 5
+        """
+    )
+    run("--kvbus-mode", "sim").assert_outcomes(passed=2)
+
+
 @pytest.mark.parametrize("page", ["README.md", "docs/guides/testing.md"])
 def test_the_first_test_of_a_page_fails_with_a_timeline_like_the_shown_one(pytester, run, page):
     """The seed and the times are not compared, because they change with every change of the protocols."""
