@@ -188,16 +188,12 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
     @_patient_reads()
     def _apply_chord_incr(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         backend: Any = super()
-        group_id, results = header_result_args
-        # Looking at a header that is a generator would consume it before its first task is sent.
-        if type(results) not in (list, tuple):
-            return self._chord(group_id).begin(None)
+        group_id, results = header_result_args[0], list(header_result_args[1])
         is_nested = any(isinstance(each, GroupResult) for each in results)
         header = self.app.GroupResult(group_id, results)
         self._chord(group_id).begin(self._to_bytes(header.as_tuple()) if is_nested else None)
-        # Workers of version 0.6.0 need the saved group.
-        backend._apply_chord_incr(header_result_args, body, **kwargs)
-        return None
+        # Workers of version 0.6.0 need the saved group when the first task returns, so a generator cannot stay lazy.
+        backend._apply_chord_incr((group_id, results), body, **kwargs)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record the number of tasks that a chord waits for."""

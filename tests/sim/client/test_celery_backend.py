@@ -13,6 +13,7 @@ from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature
 from celery.exceptions import ChordError
+from celery.utils.functional import regen
 from kombu.exceptions import EncodeError
 
 from kvbus import ClientError
@@ -150,6 +151,16 @@ def test_chords_finish_during_an_upgrade_from_0_6_0(app):
     old_last.finish(0)
     old_last.finish_as_0_6_0(1)
     assert app.bodies == [[0, 1]] * 3
+
+
+def test_a_worker_of_0_6_0_finishes_a_chord_whose_header_is_a_generator(app):
+    header = Header(app, 2)
+    header.start(regen(map(app.AsyncResult, header.ids)))
+    assert app.GroupResult.restore(header.id, app=app) is not None
+    app.set_current()
+    header.finish_as_0_6_0(0)
+    header.finish_as_0_6_0(1)
+    assert app.bodies == [[0, 1]]
 
 
 def test_a_large_result_fails_its_task_unless_other_tasks_depend_on_it(app):
