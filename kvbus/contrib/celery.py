@@ -33,8 +33,8 @@ from kvbus.errors import ConfigError, TooLarge
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _read_seconds = ContextVar("kvbus_read_seconds", default=0.0)
 _may_split = ContextVar("kvbus_may_split", default=True)
-_WORKFLOW_FIELDS = ("chain", "callbacks", "chord", "group", "children")
-"""The fields of a task's request that relate it to other tasks, which Celery may have started before it stores."""
+_WORKFLOW_FIELDS = ("chain", "callbacks", "chord", "group", "children", "parent_id")
+"""The fields of a task's request that relate it to other tasks. The last task of a chain has only a ``parent_id``."""
 
 
 @contextmanager
@@ -52,8 +52,8 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     Celery selects it for a ``result_backend`` such as ``kvbus://db1:7400,db2:7400/jobs``. The entries ``key`` and
     ``deadline_ms`` of ``result_backend_transport_options`` are passed to :class:`kvbus.Client`. A result that exceeds
-    the keyspace's value limit is stored in parts if its task belongs to a workflow or has started other tasks. Any
-    other such task fails with ``EncodeError``, unless the entry ``split_results`` is true.
+    the keyspace's value limit is stored in parts if its task belongs to a workflow, has a parent or has started other
+    tasks. Any other such task fails with ``EncodeError``, unless the entry ``split_results`` is true.
     """
 
     implements_incr = supports_autoexpire = supports_native_join = supports_result_compression = True

@@ -163,6 +163,13 @@ def test_a_worker_of_0_6_0_finishes_a_chord_whose_header_is_a_generator(app):
     assert app.bodies == [[0, 1]]
 
 
+def test_the_last_task_of_a_chain_stores_a_large_result(app):
+    app.backend.mark_as_done("last", LARGE, request=Context(id="last", chain=[], parent_id="first"))
+    assert app.AsyncResult("last").get() == LARGE
+    with pytest.raises(EncodeError):
+        app.backend.mark_as_done("alone", LARGE)
+
+
 def test_a_large_result_fails_its_task_unless_other_tasks_depend_on_it(app):
     with pytest.raises(EncodeError, match="split_results"):
         app.backend.mark_as_done("alone", LARGE, request=Context(id="alone"))
