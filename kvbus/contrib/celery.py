@@ -229,6 +229,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
             return self._start_body(maybe_signature(request.chord, app=self.app), parts or [], header)
         finally:
             chord.finish()
+            backend.delete_group(request.group)
 
     def _start_body(self, body: Any, parts: list[bytes], header: Any) -> Any:
         backend: Any = self

@@ -25,6 +25,8 @@ from kvbus.contrib.split_values import PART_SEPARATOR, SplitValues
 from kvbus.errors import Conflict
 
 _FINISHED = b"finished"
+_MARKER_TTL_MS = 86_400_000
+"""A finished chord ignores late tasks for this time if results do not expire."""
 _LAST_INDEX = 10**10 - 1
 _POLL_SECONDS = 0.1
 
@@ -110,7 +112,10 @@ class Chord:
 
     def finish(self) -> None:
         """Record that the body was started or has failed, so that a late task is ignored."""
-        self._values.set(self._claim, _FINISHED, self._ttl_ms)
+        # The claim outlives the size, because a size without a claim would describe a running chord.
+        self._values.set(self._claim, _FINISHED, self._ttl_ms or 2 * _MARKER_TTL_MS)
+        if self._ttl_ms is None:
+            self._values.touch(self._size, _MARKER_TTL_MS)
         self._delete_progress()
 
     def _delete_progress(self) -> None:

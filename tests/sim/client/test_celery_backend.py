@@ -163,6 +163,16 @@ def test_a_worker_of_0_6_0_finishes_a_chord_whose_header_is_a_generator(app):
     assert app.bodies == [[0, 1]]
 
 
+@pytest.mark.parametrize("expires", [600, None])
+def test_a_finished_chord_leaves_only_markers_that_expire(app, expires):
+    app.backend.expires = expires
+    header = Header(app, 2).start()
+    header.finish(0, 1, 1)
+    assert (app.bodies, app.backend.restore_group(header.id, cache=False)) == ([[0, 1]], None)
+    markers = [*app.backend._client.scan("chord-unlock-", with_values=True, with_ttl=True)]
+    assert [each.ttl_ms is not None for each in markers] == [True, True]
+
+
 def test_the_last_task_of_a_chain_stores_a_large_result(app):
     app.backend.mark_as_done("last", LARGE, request=Context(id="last", chain=[], parent_id="first"))
     assert app.AsyncResult("last").get() == LARGE
