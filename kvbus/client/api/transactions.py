@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import Any, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
-from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
+from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to
 from kvbus.client.api.requests import CallerOptions, Text, TxnValue
 from kvbus.client.failures import InvalidValue
 from kvbus.client.json_codec import JsonCodec
+from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.replies import GetReply, TxnConflict, TxnReply
 from kvbus.core.placement.tags import tag_of
 from kvbus.errors import ClientError, Unsupported
@@ -198,6 +199,7 @@ class TransactLoop:
         self.attempt = Attempt(caller, params)
         self._deadline = self.attempt.started_at + params.deadline_ms / 1000
         self._attempts = 0
+        self._placement: str | None = None
         self.result: Any = None
 
     def finish(self, result: object, error: Exception | None) -> Procedure[bool]:
@@ -219,7 +221,7 @@ class TransactLoop:
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
         needs_request = writes or len(expect) > 1 or (expect and self._idempotency_key is not None)
         if needs_request and not isinstance(error, ClientError):
-            get = [self._result_key([*expect, *writes][0])] if self._codec is not None else []
+            get = [(yield from self._result_key([*expect, *writes][0]))] if self._codec is not None else []
             if self._codec is not None and writes:
                 put[get[0]] = self._codec.encode(get[0], result), _RESULT_TTL_MS
             options = {"keep_ttl": True} if writes and attempt.kept else {}
@@ -245,9 +247,15 @@ class TransactLoop:
         self.result = result
         return True
 
-    def _result_key(self, key: bytes) -> bytes:
-        """Return the key for the function's result. It has the same hash tag as ``key``."""
-        return b"\0kvbus-result/{%b}/%b" % (tag_of("tags", key), self._idempotency_key or b"")
+    def _result_key(self, key: bytes) -> Procedure[bytes]:
+        """Return the key for the function's result. Like the id, it depends only on the hash tag of ``key``."""
+        if self._placement is None:
+            # Each call asks again, because a keyspace can be dropped and then added with another placement.
+            params = self.attempt.params
+            reply = yield from hello(self._caller, CLIENT_NAME, {"deadline_ms": params.deadline_ms})
+            keyspaces = cast("Mapping[str, Mapping[str, str]]", reply["keyspaces"])
+            self._placement = keyspaces.get(params.keyspace, {}).get("placement", "tags")
+        return b"\0kvbus-result/{%b}/%b" % (tag_of(self._placement, key), self._idempotency_key or b"")
 
     def _backoff(self, conflict: TxnConflict) -> float:
         """Return the seconds to wait before the next attempt, or raise the conflict if too little time remains."""

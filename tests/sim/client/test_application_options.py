@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from uuid import uuid4
 
 import pytest
 
@@ -65,6 +66,18 @@ def test_a_replayed_transaction_returns_its_stored_result(client, keyspace, key)
     results = [client.transact(order, id=name, result_type=Order, keyspace=keyspace) for name in "aabab"]
     assert [result.number for result in results] == [1, 1, 2, 1, 2]
     assert client.transact(order, id="a", keyspace=keyspace) is None
+
+
+@pytest.mark.asyncio
+async def test_a_stored_result_does_not_depend_on_the_keys_with_the_placement_one(kvbus_cluster):
+    def create(t):
+        t.put(f"order/{(name := uuid4().hex)}", "new")
+        return name
+
+    blocking, awaited = kvbus_cluster.client(keyspace="one"), kvbus_cluster.async_client(keyspace="one")
+    first = blocking.transact(create, id="a", result_type=str)
+    assert blocking.transact(create, id="a", result_type=str) == first
+    assert await awaited.transact(create, id="a", result_type=str) == first
 
 
 def test_a_result_that_cannot_be_returned_raises(client):
