@@ -208,7 +208,7 @@ class AsyncClient:
     def cas(
         self, key: Text, value: Value | None, *, rev: int | None, **options: Unpack[CasOptions]
     ) -> ReplyFuture[PutReply]:
-        """Write or delete ``key`` only if it is still at revision ``rev``. See :meth:`Client.cas`."""
+        """Write or delete ``key`` only if it is at revision ``rev`` (CP keyspaces only). See :meth:`Client.cas`."""
         return self._start(requests.cas(FutureOperation, self._defaults, key, value, rev, options))
 
     def incr(
@@ -247,7 +247,7 @@ class AsyncClient:
         id: Text | None = None,
         **options: Unpack[TxnOptions],
     ) -> ReplyFuture[TxnReply]:
-        """Atomically check. See :meth:`Client.txn`."""
+        """Atomically check, read and write keys that share a hash tag (CP keyspaces only). See :meth:`Client.txn`."""
         return self._start(requests.txn(FutureOperation, self._defaults, expect, put, delete, get, id, options))
 
     # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
@@ -365,7 +365,7 @@ class AsyncClient:
 
     @starts_at_once(_can_use)
     async def exists(self, key: Text, **options: Unpack[ReadOptions]) -> bool:
-        """Return whether ``key`` has a value. See :meth:`Client.exists`."""
+        """Return whether ``key`` has a value, a set or a map. See :meth:`Client.exists`."""
         return await self._perform(procedures.exists(self._caller, key, options))
 
     @starts_at_once(_can_use)
@@ -375,7 +375,7 @@ class AsyncClient:
 
     @starts_at_once(_can_use)
     async def modify(self, key: Text, merge: Merge, **options: Unpack[WriteOptions]) -> PutReply:
-        """Read ``key``. See :meth:`Client.modify`."""
+        """Read ``key``, call ``merge`` on its values and write the result. See :meth:`Client.modify`."""
         return await self._perform(procedures.modify(self._caller, key, merge, options))
 
     @starts_at_once(_can_use)
