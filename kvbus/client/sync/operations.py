@@ -294,7 +294,8 @@ class BlockingOperations(ABC):
             delete: The keys to delete.
             get: The keys to read. The values are those from before the writes.
             id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
-                hour, the writes are applied only once.
+                hour, the writes are applied only once. With ``retry_writes``, even the first call returns ``replayed``
+                if its reply was lost. :meth:`transact` with ``result_type`` returns the same result in both cases.
             **options: See :class:`~kvbus.client.api.options.TxnOptions`.
 
         Returns:
@@ -342,7 +343,9 @@ class BlockingOperations(ABC):
             **options: See :class:`~kvbus.client.api.options.TransactOptions`.
 
         Returns:
-            The result of ``fn``. Without ``result_type``, it is None if the ``id`` had already committed.
+            The result of ``fn``. Without ``result_type``, it is None if the ``id`` had already committed. With
+            ``retry_writes``, that includes a first call whose reply was lost, so pass ``result_type`` if you need the
+            result.
 
         Raises:
             TypeError: ``fn`` is a generator or an async function. Nothing was written.

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvbus import InvalidValue, UnknownKeyspace, Unreachable, Unsupported
+from kvbus import Client, InvalidValue, UnknownKeyspace, Unreachable, Unsupported
 
 KEYSPACES = {"shop": {"mode": "cp", "placement": "tags", "typed": True}, "one": {"mode": "cp", "placement": "one"}}
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
@@ -78,6 +78,17 @@ async def test_a_stored_result_does_not_depend_on_the_keys_with_the_placement_on
     first = blocking.transact(create, id="a", result_type=str)
     assert blocking.transact(create, id="a", result_type=str) == first
     assert await awaited.transact(create, id="a", result_type=str) == first
+
+
+def test_only_a_stored_result_survives_a_lost_reply(kvbus_cluster):
+    def pay(t):
+        t.put("paid", "yes")
+        kvbus_cluster.lose_next_reply()
+        return 30
+
+    with Client.from_url(f"{kvbus_cluster.url(keyspace='one')}&retry_writes=true") as client:
+        assert client.transact(pay, id="a") is None
+        assert client.transact(pay, id="b", result_type=int) == 30
 
 
 def test_a_result_that_cannot_be_returned_raises(client):
