@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
 _PANEL = "Connection"
@@ -27,9 +28,9 @@ def _apply_url(context: typer.Context, connect: str | None) -> str | None:
             keyspace, (location, defaults) = parse_url(url).keyspace, split_options(url)
         except ConfigError as error:
             raise typer.BadParameter(str(error)) from None
-        # An option that can be repeated restricts the command, and a URL must not make a backup partial.
-        takes_one = any(each.name == "ks" and not each.multiple for each in context.command.params)
-        if takes_one and location.removeprefix(_URL_SCHEME).partition("/")[2]:
+        # If --ks has no default, its absence has a meaning. For example, a URL must not make a backup partial.
+        has_default = any(each.name == "ks" and isinstance(each.default, str) for each in context.command.params)
+        if has_default and location.removeprefix(_URL_SCHEME).partition("/")[2]:
             defaults["ks"] = keyspace
         context.default_map = defaults
     return connect
@@ -68,6 +69,15 @@ class ClusterOptions(NamedTuple):
             return self
         folder = os.environ.get("KVBUS_DIR")
         return ClusterOptions(Path(folder) if folder else None, os.environ.get("KVBUS_CONNECT") or None)
+
+    def default_keyspace(self) -> str:
+        """Return the keyspace of the cluster URL, or the default keyspace if no URL is given."""
+        connect = self.or_environment().connect
+        if connect is None or not connect.startswith(_URL_SCHEME):
+            return DEFAULT_KEYSPACE
+        from kvbus.client.url import parse_url
+
+        return parse_url(connect).keyspace
 
     def local_folder(self) -> Path | None:
         """Return the directory of the local cluster that the options or the environment select, if any."""

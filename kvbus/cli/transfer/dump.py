@@ -64,7 +64,7 @@ def dump(
 
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
-    with report_errors(Output.TABLE), connected(cluster, ks or DEFAULT_KEYSPACE, "topology") as connection:
+    with report_errors(Output.TABLE), connected(cluster, ks or cluster.default_keyspace(), "topology") as connection:
         started_at, count = monotonic(), 0
         if not all_keyspaces:
             connection.mode()

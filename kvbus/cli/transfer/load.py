@@ -44,6 +44,7 @@ from kvbus.transfer.bulk_writer import BulkWriter, Tally
 
 if TYPE_CHECKING:
     from kvbus.client.api.options import WriteOptions
+    from kvbus.transfer.csv_tables import Entry
 
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
@@ -138,7 +139,7 @@ def load(
     from kvbus.transfer.csv_tables import Columns
     from kvbus.transfer.file_formats import entries
 
-    tally, keyspace = Tally(), ks or DEFAULT_KEYSPACE
+    tally, keyspace = Tally(), ks or cluster.default_keyspace()
     is_redis = _URL.search(file) is not None and not os.access(file, os.F_OK)
     file_options = {
         "--key": key,
@@ -168,7 +169,7 @@ def load(
         writer = BulkWriter(
             lambda: connection.client.pipeline(raise_on_error=False),
             _keyspaces(connection),
-            ks,
+            keyspace if is_redis else ks,
             options,
             tally,
             clock=None if restart_ttls else time,
@@ -183,6 +184,8 @@ def load(
                 # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
                 text = opened_text(source, encoding)
                 parsed = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
+                if ks is None and keyspace != DEFAULT_KEYSPACE:
+                    parsed = (_with_default_keyspace(entry, keyspace) for entry in parsed)
                 size = os.fstat(source.fileno()).st_size if sys.stderr.isatty() and source.seekable() else None
                 with progress(size, source.tell) as advance:
                     writer.write_all(parsed, advance)
@@ -207,6 +210,17 @@ def load(
         raise typer.Exit(EXIT_ERROR)
     if tally.failed:
         raise typer.Exit(exit_code(tally.failed[0]))
+
+
+def _with_default_keyspace(entry: Entry, keyspace: str) -> Entry:
+    """Assign a record that names no keyspace to ``keyspace``, together with the settings of its dump."""
+    line, record = entry
+    if isinstance(record, ValueError) or record.keyspace is not None:
+        return entry
+    info = record.info
+    if info is not None and info.keyspaces is not None:
+        info = info._replace(keyspaces=dict(zip([keyspace], info.keyspaces.values(), strict=False)))
+    return line, record._replace(keyspace=keyspace, info=info)
 
 
 @cache

@@ -1,0 +1,50 @@
+"""The keyspace of a cluster URL is only a default for the commands that also work without ``--ks``."""
+
+import json
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from tests.sim.worlds import settled_world
+from tests.unit.cli.test_typed_commands import connect_commands, kvbus
+
+NAMES = ("default", "shop", "bank")
+
+
+@pytest.fixture
+def world(monkeypatch):
+    keyspaces = {name: Keyspace(name=name, mode="ap" if name == "default" else "cp") for name in NAMES}
+    world = settled_world(3, seed=1, partitions=4, keyspaces=keyspaces, run_seconds=3)
+    connect_commands(world, monkeypatch)
+    monkeypatch.setenv("KVBUS_CONNECT", "kvbus://127.0.0.1:7400/shop")
+    return world
+
+
+def test_a_url_does_not_conflict_with_all_keyspaces(world):
+    for name in NAMES:
+        world.client(keyspace=name).put("key", name)
+    assert "3 keys of bank, default, shop" in kvbus("dump", "--all-keyspaces")
+    assert "1 key of shop" in kvbus("dump")
+    assert "1 key of bank" in kvbus("dump", "--ks", "bank")
+    assert kvbus("get", "key").split()[0] == "shop"
+    assert "cannot be combined" in kvbus("dump", "--all-keyspaces", "--ks", "shop", code=2)
+
+
+def test_a_url_selects_the_keyspace_only_for_records_that_name_none(world, tmp_path):
+    records = [{"key": "unnamed", "value": "1"}, {"key": "named", "value": "2", "keyspace": "bank"}]
+    (file := tmp_path / "records.jsonl").write_text("\n".join(map(json.dumps, records)))
+    assert "2 keys loaded into bank, shop" in kvbus("load", file)
+    assert [[each.key for each in world.client(keyspace=name).scan()] for name in NAMES] == [
+        [],
+        [b"unnamed"],
+        [b"named"],
+    ]
+
+
+def test_a_dump_raises_the_revisions_of_the_keyspace_in_the_url(world, tmp_path, monkeypatch):
+    prepared = []
+    monkeypatch.setattr("kvbus.cli.transfer.revisions.Revisions.prepare", lambda _, name, source: prepared.append(name))
+    world.client(keyspace="bank").put("key", "value")
+    kvbus("dump", "--ks", "bank", "--output", file := tmp_path / "bank.jsonl")
+    kvbus("load", file)
+    assert prepared == ["shop"]
