@@ -162,7 +162,7 @@ class ApplicationClocks:
         finally:
             self._timeouts.pop(thread, None)
         # A thread that an earlier test has left behind must not disturb the run of this test.
-        if thread in self._older_threads:
+        if thread in self._older_threads or seconds <= 0:
             self._note_poll()
         else:
             self._polls = 0

@@ -269,6 +269,11 @@ def test_another_plug_in_can_run_the_tests_without_the_protocol_hook(pytester, r
     run("--kvbus-mode", "sim").assert_outcomes(passed=1)
 
 
+def test_time_machine_works_without_its_own_plugin(pytester):
+    pytester.makepyfile("def test_it(kvbus_cluster):\n    kvbus_cluster.sleep(1)")
+    pytester.runpytest_subprocess("--kvbus-mode", "sim", "-p", "no:time_machine").assert_outcomes(passed=1)
+
+
 def test_a_missing_time_machine_is_reported_and_fails_no_test(pytester, run):
     pytester.makeconftest("import sys\nsys.modules['time_machine'] = None")
     pytester.makepyfile("import time\ndef test_it(kvbus_cluster):\n    assert time.monotonic() == kvbus_cluster.now()")

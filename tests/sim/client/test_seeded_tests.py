@@ -81,8 +81,9 @@ def test_a_clock_that_was_bound_at_import_follows_virtual_time(kvbus_cluster):
         (lambda: datetime.now(UTC).timestamp(), lambda: threading.Event().wait(0.01)),
         (lambda: float(time.time()), lambda: select.select([], [], [], 0.01)),
         (monotonic, lambda: None),
+        (monotonic, lambda: time.sleep(0)),
     ],
-    ids=["sleep", "event", "select", "spin"],
+    ids=["sleep", "event", "select", "spin", "yield"],
 )
 def test_a_wait_with_a_deadline_ends(kvbus_cluster_factory, read, wait, in_thread):
     def wait_for_deadline():
