@@ -369,7 +369,8 @@ def _resolving_put(key: str, reply: GetReply, cluster: ClusterOptions, ks: str) 
     """Return the shell command that replaces all siblings in ``reply``."""
     words = ["kvbus", "put"]
     folder, connect = cluster
-    for option, given in (("--dir", folder), ("--connect", connect), ("--ks", ks if ks != DEFAULT_KEYSPACE else None)):
+    keyspace = None if ks == DEFAULT_KEYSPACE == cluster.default_keyspace() else ks
+    for option, given in (("--dir", folder), ("--connect", connect), ("--ks", keyspace)):
         words += [option, str(given)] if given is not None else []
     words += ["--ctx", reply.ctx.hex() if reply.ctx is not None else ""]
     words += ["--", key] if key.startswith("-") else [key]

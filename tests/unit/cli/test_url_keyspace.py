@@ -48,3 +48,9 @@ def test_a_dump_raises_the_revisions_of_the_keyspace_in_the_url(world, tmp_path,
     kvbus("dump", "--ks", "bank", "--output", file := tmp_path / "bank.jsonl")
     kvbus("load", file)
     assert prepared == ["shop"]
+
+
+def test_the_suggested_put_names_the_default_keyspace_if_the_url_has_another(world):
+    for value in ("beer", "crisps"):
+        world.client().put("cart", value, ctx=b"")
+    assert "kvbus put --ks default --ctx" in kvbus("get", "cart", "--ks", "default")
