@@ -12,20 +12,21 @@ from kvbus import AsyncClient
 from tests.live.processes import cpu_seconds, memory_bytes
 
 _SAMPLES = 30
-_SATURATION_SECONDS = 30
+_SATURATION_SECONDS, _SATURATING_CLIENTS = 60, 64
 
 
 def run_steady(cluster: Cluster, seconds: float, rate: float | None) -> bool:
     """Print the cost, the latency and the course of a steady load. Return whether every call has succeeded.
 
-    By default, the rate is half of what the cluster sustains after its backlog has built up.
+    By default, the rate is half of the single puts that the cluster sustains after its backlog has built up. That
+    takes longer than level 0 needs to fill, because the deeper levels also fall behind.
     """
     data = cluster.data
     cluster.fill()
     if rate is None:
-        cluster.measure("put_many", 12, _SATURATION_SECONDS)
-        sustained = cluster.measure("put_many", 12, _SATURATION_SECONDS).ops_per_second
-        print(f"The cluster sustains {sustained:,.0f} puts per second in batches.", flush=True)
+        cluster.measure("put", _SATURATING_CLIENTS, _SATURATION_SECONDS)
+        sustained = cluster.measure("put", _SATURATING_CLIENTS, _SATURATION_SECONDS).ops_per_second
+        print(f"The cluster sustains {sustained:,.0f} single puts per second.", flush=True)
         rate = sustained / 2
         cluster.settle()
     memory_mib, depths = list[int](), list[int]()
