@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from contextlib import contextmanager
 from functools import partial, reduce
 from random import Random
 from types import SimpleNamespace
@@ -17,12 +16,9 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.restore import _oversize_bytes
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
-from kvbus.cli.cluster import keyspace
-from kvbus.cli.connection import ClusterConnection
-from kvbus.cli.data import keys, scan, sets_and_maps, txn, watch
+from kvbus.cli.data import watch
 from kvbus.cli.main import app
 from kvbus.cli.output import Output
-from kvbus.cli.transfer import dump, load
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.mode import Limits
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
@@ -32,6 +28,7 @@ from tests.sim.node_requests import ask, refusal
 from tests.sim.watchers import start
 from tests.sim.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica, add
+from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 STORED = {
     b"d/counter": TypedValue(b"-3"),
@@ -55,26 +52,10 @@ def cluster():
     return world
 
 
-def connect_commands(cluster, monkeypatch):
-    @contextmanager
-    def connected(options, name="default", routing="direct"):
-        with cluster.client("n1", keyspace=name) as client:
-            yield ClusterConnection(client, name, "sim://n1", None)
-
-    for module in (keyspace, keys, scan, sets_and_maps, txn, dump, load):
-        monkeypatch.setattr(module, "connected", connected)
-
-
 @pytest.fixture
 def world(cluster, monkeypatch):
     connect_commands(cluster, monkeypatch)
     return cluster
-
-
-def kvbus(*arguments, code=0):
-    result = CliRunner().invoke(app, [*map(str, arguments)])
-    assert result.exit_code == code, (result.output, result.exception)
-    return result.output
 
 
 def content(world, name):

@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from tests.sim.worlds import settled_world
-from tests.unit.cli.test_typed_commands import connect_commands, kvbus
+from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 NAMES = ("default", "shop", "bank")
 
