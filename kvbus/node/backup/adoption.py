@@ -92,7 +92,8 @@ def with_file_addresses(document: Document, config: NodeConfig) -> Document:
 
     Raises:
         ConfigError: The file has new addresses and omits a member, which the node would dial in the original cluster.
-            Or it returns this node to its founding address, which the other members cannot tell from their files.
+            It is also raised if this node has moved and the file has its original address, because the other members
+            would keep dialling the recorded one.
     """
     if not (changed := lists_new_addresses(config, document)):
         return document
