@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from math import inf
 from pathlib import Path
 
 import zmq
@@ -36,6 +37,8 @@ _UNKNOWN = "unknown key"
 _MAX_LOGS_PER_SECOND = 10
 _RELOAD_SECONDS = 0.95
 """The minimum time between checks for changed key files. It is just below the poll interval of an idle node."""
+_OLD_KEY_SECONDS = 30.0
+"""How long the members may still try a server key that was dropped. A socket keeps its key until it dials again."""
 _NODE_GRANT = Grant("a node", "admin")
 _REVOKED = RevokedGrant()
 
@@ -93,6 +96,7 @@ class Authenticator:
         self._loaded_signatures = self._file_signatures()
         self._monitors: dict[str, zmq.Socket[bytes]] = {}
         self._checked_at = 0.0
+        self._had_old_key_at = -inf
         self._log_budget = _MAX_LOGS_PER_SECOND
         self.refused: Counter[tuple[str, str]] = Counter()
         """Maps (name of a listening port, reason for the rejection) to the number of rejected connections."""
@@ -128,6 +132,8 @@ class Authenticator:
         """
         if now - self._checked_at >= _RELOAD_SECONDS:
             self._checked_at, self._log_budget = now, _MAX_LOGS_PER_SECOND
+            if len(self.keys.pairs) > 1:
+                self._had_old_key_at = now
             self._reload_if_changed()
         while has_message(self._handler):
             self._answer(self._handler.recv_multipart(zmq.NOBLOCK), next_serial)
@@ -139,7 +145,8 @@ class Authenticator:
         """Count and log a handshake that libzmq rejected with a protocol error."""
         reason = _REASONS.get(error, _OTHER)
         # During a key rotation, the members try one server key after the other.
-        if not (reason == _WRONG_SERVER_KEY and port != "client" and len(self.keys.pairs) > 1):
+        is_rotating = len(self.keys.pairs) > 1 or self._checked_at < self._had_old_key_at + _OLD_KEY_SECONDS
+        if not (reason == _WRONG_SERVER_KEY and port != "client" and is_rotating):
             self._refuse(port, reason)
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import zmq
 
 from kvbus.runtime.transport.authentication import Authenticator
-from kvbus.security.new_keys import make_cluster, replace_cluster_key
+from kvbus.security.new_keys import drop_old_cluster_keys, make_cluster, replace_cluster_key
 
 
 def test_key_file_is_reloaded_once_its_permissions_are_fixed(tmp_path: Path) -> None:
@@ -31,3 +31,20 @@ def test_key_file_is_reloaded_once_its_permissions_are_fixed(tmp_path: Path) -> 
             assert len(node.keys.pairs) == 2
         finally:
             node.close()
+
+
+def test_members_may_try_the_old_server_key_shortly_after_it_was_dropped(tmp_path):
+    keys, counts = tmp_path / "keys", []
+    make_cluster(keys)
+    replace_cluster_key(keys)
+    with zmq.Context() as context:
+        node = Authenticator(context, keys, lambda event, fields: None)
+        try:
+            drop_old_cluster_keys(keys)
+            for now in (1000, 1005, 1060):
+                node.poll(now, lambda: 1)
+                node.handshake_failed("gossip", zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
+                counts.append(node.refused["gossip", "wrong server key"])
+        finally:
+            node.close()
+    assert counts == [0, 0, 1]
