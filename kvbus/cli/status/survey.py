@@ -232,12 +232,24 @@ def combine_reports(contacted: str, newest: NodeReport, reports: Mapping[str, No
         guilty = set(culprits(complaints))
         for dc, names in _cut_off_dcs(newest.members, complaints, guilty).items():
             bad_dcs[dc], guilty = condition, guilty - names
-        known |= guilty
+        known |= {name for name in guilty if not _has_one_bad_path(name, newest.members, complaints)}
     members = [
         replace(node, conditions=tuple(each for each in CONDITIONS if node.name in blamed[each]))
         for node in majority_view(newest.members, [report.members for report in reports.values()])
     ]
     return Survey(contacted, newest.hello, newest.topology, members, reports, bad_dcs)
+
+
+def _has_one_bad_path(name: str, members: Sequence[NodeView], complaints: Mapping[str, Sequence[str]]) -> bool:
+    """Return whether all bad links of a member lead to one other rack, while a third rack has no complaint.
+
+    The nodes of a rack share their network. Their links therefore count as one, which identifies neither end.
+    """
+    rack_of = {node.name: (node.dc, node.rack) for node in members}
+    peers = {*complaints.get(name, ()), *(other for other, accused in complaints.items() if name in accused)}
+    bad_racks = set(map(rack_of.get, peers))
+    other_racks = set(map(rack_of.get, complaints)) - {rack_of.get(name)}
+    return len(bad_racks) == 1 and bad_racks < other_racks
 
 
 def _cut_off_dcs(

@@ -10,7 +10,7 @@ import pytest
 from kvbus.cli.connection import NodeView, node_views
 from kvbus.cli.status.findings import findings, replica_set
 from kvbus.cli.status.guarantees import read_guarantee
-from kvbus.cli.status.survey import NodeReport, Survey, lost_links, majority_view, skewed_clocks
+from kvbus.cli.status.survey import NodeReport, Survey, combine_reports, lost_links, majority_view, skewed_clocks
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from tests.unit.cli.node_views import view
 
@@ -86,6 +86,21 @@ def test_flapping_does_not_hide_that_a_member_does_not_answer():
     members = [view("n1"), *(replace(view(name), conditions=("flapping",)) for name in ("n2", "n3"))]
     found = findings_for({}, members, account("n1"), account("n2"))
     assert [message.partition(":")[0] for message in found] == ["n2 is flapping", "n3 is flapping and does not answer"]
+
+
+@pytest.mark.parametrize("condition", ["flapping", "slow"])
+@pytest.mark.parametrize(
+    ("racks", "complainers", "is_blamed"),
+    [("abc", "b1 b2", False), ("abc", "b1 c1", True), ("abc", "a2 b1", True), ("ab", "b1 b2", True)],
+)
+def test_bad_links_to_only_one_of_several_racks_blame_no_member(condition, racks, complainers, is_blamed):
+    members = [replace(view(rack + number), rack=rack) for rack in racks for number in "12"]
+    reports = {
+        node.name: NodeReport({}, {condition: ["a1"] if node.name in complainers else []}, members=members)
+        for node in members
+    }
+    survey = combine_reports("a1", reports["a1"], reports)
+    assert [node.name for node in survey.members if node.conditions] == (["a1"] if is_blamed else [])
 
 
 def test_a_healthy_cluster_has_no_findings() -> None:
