@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from math import isfinite
 from typing import Any, Generic, TypeVar, cast
 
 from kvbus.client.failures import InvalidValue
@@ -41,6 +42,8 @@ class JsonCodec(Generic[T]):
         try:
             stored = self._dump(value)
             self._load(stored)
+            if b"null" in stored and _has_lost_float(value, json.loads(stored)):
+                raise ValueError("JSON has no infinity or NaN; use None, or set the model's ser_json_inf_nan")
         except (TypeError, ValueError) as error:
             raise InvalidValue(
                 key, f"the new value is not a valid {self._name}, and was not stored: {error}"
@@ -53,6 +56,23 @@ class JsonCodec(Generic[T]):
             return self._load(stored)
         except (TypeError, ValueError) as error:
             raise InvalidValue(key, f"the stored value is not a valid {self._name}: {error}") from error
+
+
+def _has_lost_float(value: object, written: object) -> bool:
+    """Return whether pydantic has written an infinity or a NaN in ``value`` as null, which is its default."""
+    if getattr(type(value), "__pydantic_root_model__", False):
+        value = vars(value)["root"]
+    if isinstance(written, dict):
+        fields = cast("dict[str, object]", written)
+        if isinstance(value, Mapping):
+            return any(map(_has_lost_float, cast("Mapping[object, object]", value).values(), fields.values()))
+        # Reading a deprecated field as an attribute would warn.
+        own: Mapping[str, object] = getattr(value, "__dict__", {})
+        originals = (own[name] if name in own else getattr(value, name, None) for name in fields)
+        return any(map(_has_lost_float, originals, fields.values()))
+    if isinstance(written, list) and isinstance(value, Collection):
+        return any(map(_has_lost_float, cast("Collection[object]", value), cast("list[object]", written)))
+    return written is None and isinstance(value, float) and not isfinite(value)
 
 
 def _dump(value: object) -> bytes:

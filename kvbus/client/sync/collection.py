@@ -40,6 +40,10 @@ class Collection(Generic[T]):
         replies = self._client.get_many(map(self._stored, keys), raise_on_error=True, **self._view.options(options))
         return [self._view.decode(key, reply.values, reply.ctx) for key, reply in zip(keys, replies, strict=True)]
 
+    def __contains__(self, key: Key) -> bool:
+        """Return whether ``key`` exists."""
+        return self._client.exists(self._stored(key), keyspace=self._view.keyspace)
+
     def put(self, key: Key, value: T, **options: Unpack[WriteOptions]) -> PutReply:
         """Store ``value`` under ``key``."""
         return self._client.put(self._stored(key), self._view.encode(key, value), **self._view.options(options))

@@ -14,7 +14,7 @@ from itertools import count
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, RootModel
 
 from kvbus import BadRequest, ConfigError, InvalidValue, Siblings
 from kvbus.client.json_codec import JsonCodec
@@ -33,6 +33,14 @@ _numbers = count()
 class Device(BaseModel):
     name: str
     seen_at: datetime | None = Field(default=None, alias="seenAt")
+
+
+class Limit(BaseModel):
+    highest: float | None
+
+
+class UnboundedLimit(Limit, ser_json_inf_nan="strings"):
+    lowest: float | None = Field(default=None, deprecated=True)
 
 
 @dataclass
@@ -88,6 +96,7 @@ def prefix():
         (set[int], {1}, [1]),
         (object, {"a": [None]}, {"a": [None]}),
         (int, 0, 0),
+        (UnboundedLimit, UnboundedLimit(highest=float("inf")), {"highest": "Infinity", "lowest": None}),
     ],
 )
 def test_values_are_stored_as_json(client, prefix, kind, value, stored):
@@ -99,6 +108,14 @@ def test_values_are_stored_as_json(client, prefix, kind, value, stored):
     assert values.get("a") is None
 
 
+@pytest.mark.parametrize("keyspace", ["ap-keys", "cp-tags"])
+def test_in_finds_the_keys_that_exist(client, prefix, keyspace):
+    values = client.collection(prefix, int, keyspace=keyspace)
+    values.put("a", 0)
+    values.put(("b", 1), 0)
+    assert [key in values for key in ("a", ("b", 1), "b", ("a", 0))] == [True, True, False, False]
+
+
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
@@ -106,6 +123,10 @@ def test_values_are_stored_as_json(client, prefix, kind, value, stored):
         (Device, Sensor("K")),
         (Station, Station({"a": Sensor(7)})),
         (Sensor, Sensor("K", [float("nan")])),
+        (float | None, float("inf")),
+        (list[Limit], [Limit(highest=None), Limit(highest=float("inf"))]),
+        (dict[int, object], {1: (0, float("nan"))}),
+        (RootModel[float | None], RootModel[float | None](float("-inf"))),
         (int, True),
         (object, b"bytes"),
         (object, None),
