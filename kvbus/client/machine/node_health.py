@@ -8,7 +8,8 @@
 - A local node is *blamed* if the local nodes' reports of probation point to it. The client then avoids the node even
   if its own connection has not failed.
 - A local node is *slow* if the local nodes' reports of slowness point to it. Any node is also slow if the client's
-  pings to it have lagged for a second. The client sends such pings only while a request is late or a node lags.
+  pings to it have lagged for a second. The client pings all nodes while a request is late or a node lags. While it
+  sends requests, it also pings the quiet nodes that it might choose next.
 - A node is *outdated* if it knows of fewer removals than another. No report names a force-removed node.
 - A node *misses writes* if another node has lost its link to it. It learns of that node's writes only through repair.
   If the other node is blamed, is outdated or has lost most of its links, both ends must report the loss.
@@ -33,6 +34,8 @@ _PROBE_BODY = dumps({"id": PROBE_ID, "op": "ping"})
 _LAG_BODY = dumps({"id": LAG_ID, "op": "ping"})
 _PINGS_PER_SECOND = 4
 """The average rate of the pings that measure round trips, which does not grow with the cluster."""
+_QUIET_SECONDS = 2.0
+"""A node is quiet if it has sent nothing for this long, so that the speed of its link is unknown."""
 _CONFIRMATION_SECONDS = 0.25
 _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
@@ -48,7 +51,8 @@ class NodeHealth:
     Attributes:
         dcs: The data centre of each address.
         round_trips: The time that the nodes have taken to reply to a hello or a ping.
-        has_lagging_node: Whether :meth:`measure_lags` has work even if no request is late.
+        is_measuring: Whether :meth:`measure_lags` has work even if no request is late.
+        quiet_at: The time of the next :meth:`ping_quiet_nodes`.
         isolated: The isolated nodes.
         due_at: :meth:`due_requests` returns nothing before this time.
         is_due: Whether a request should be sent even if the client is idle.
@@ -59,8 +63,8 @@ class NodeHealth:
         self._links, self._names, self._is_direct = links, names, is_direct
         self.dcs: Mapping[str, str] = {}
         self.round_trips = RoundTrips[str](self._dc_of)
-        self.has_lagging_node = self._are_pings_due = False
-        self._ping_at = -inf
+        self.is_measuring = self._are_pings_due = False
+        self._ping_at, self.quiet_at = -inf, inf
         # The nodes that are to blame for the links that are lost at present.
         self._failing: list[str] = []
         self.isolated: list[str] = []
@@ -75,6 +79,8 @@ class NodeHealth:
         """Record a node's report, and ask the node to report the next change of its links."""
         node = self._links.nodes[address]
         node.report, node.await_at, self.due_at, self.is_due = report, now, now, True
+        if self.quiet_at == inf and not self._is_direct:
+            self.quiet_at = now + _QUIET_SECONDS
 
     def suspect(self, address: str, probe_at: float, *, has_timed_out: bool = False) -> None:
         """Prefer other nodes to ``address`` until it replies."""
@@ -90,7 +96,23 @@ class NodeHealth:
         node.probe_at, node.has_timed_out = inf, False
         self.update()
 
-    def measure_lags(self, now: float) -> None:
+    def ping_quiet_nodes(self, now: float) -> list[tuple[str, bytes]]:
+        """Return the pings that find a slow link before a request has to use it, each with its address."""
+        links = self._links
+        choices = {
+            address: node
+            for address, node in links.nodes.items()
+            if node.pinged_at == inf and address in (links.local or links.nodes) and links.is_usable(address, now)
+        }
+        quiet = [address for address, node in choices.items() if now >= node.heard_at + _QUIET_SECONDS]
+        for address in quiet:
+            choices.pop(address).pinged_at = now
+            self.is_measuring = True
+        heard_at = min((node.heard_at for node in choices.values()), default=now)
+        self.quiet_at = max(heard_at + _QUIET_SECONDS, now + len(quiet) / _PINGS_PER_SECOND)
+        return [(address, _LAG_BODY) for address in quiet]
+
+    def measure_lags(self, now: float, *, has_late_request: bool) -> None:
         """Note the nodes whose pings lag, and request the next pings. Call this only after reading all replies.
 
         A reply that waits for an idle client arrives late too, so only an unanswered ping counts against a node.
@@ -102,13 +124,14 @@ class NodeHealth:
                 if not node.is_slow and now >= node.lags_since + SUSPECT_SECONDS:
                     node.is_slow = True
                     self.update()
-        self.has_lagging_node = any(node.lags_since < inf for node in nodes.values())
-        if now >= self._ping_at:
+        has_lagging_node = any(node.lags_since < inf for node in nodes.values())
+        self.is_measuring = has_lagging_node or any(node.pinged_at < inf for node in nodes.values())
+        if now >= self._ping_at and (has_late_request or has_lagging_node):
             self._ping_at = now + len(nodes) / _PINGS_PER_SECOND
             self.due_at, self.is_due, self._are_pings_due = now, True, True
 
     def on_lag_reply(self, address: str, now: float) -> None:
-        """Process the reply to a ping of :meth:`measure_lags`."""
+        """Process the reply to a ping that measures the round trip."""
         node = self._links.nodes[address]
         if node.pinged_at < inf:
             self.round_trips.record(address, now - node.pinged_at)

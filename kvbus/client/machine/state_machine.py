@@ -288,6 +288,8 @@ class ClientMachine:
         self._requeued = 0
         if now >= self.links.review_at:
             self.links.review(now)
+        if now >= self._health.quiet_at:
+            sends += [Send(address, _UNTRACKED, body) for address, body in self._health.ping_quiet_nodes(now)]
         if len(waiting) == 1:
             self._waiting = []
             if waiting[0].kind != "get" or table is None or not self._send_direct_get(waiting[0], table, sends, now):
@@ -547,7 +549,7 @@ class ClientMachine:
                 operation.settle(timeout(operation, request.address))
                 self._shed_queue(operation, request.sent_at, now)
             self._waiting += self._key_orders.ended(request.frame.operations)
-        if (self._in_flight and self._has_choice) or self._health.has_lagging_node:
+        if (self._in_flight and self._has_choice) or self._health.is_measuring:
             self._leave_silent_nodes(now)
         if latest := self._latest_increments:
             self._latest_increments = {name: number for name, number in latest.items() if number in self._in_flight}
@@ -680,11 +682,11 @@ class ClientMachine:
         health, quiet_since = self._health, now - SUSPECT_SECONDS
         late_leaders: dict[str, None] = {}
         silent: dict[str, None] = {}
-        may_lag = health.has_lagging_node
+        has_late_request = False
         for request in self._in_flight.values():
             if request.sent_at > now - LAG_SECONDS:
                 break
-            may_lag = may_lag or request.frame.operations[0].kind != "watch"
+            has_late_request = has_late_request or request.frame.operations[0].kind != "watch"
             if request.sent_at > now - SILENCE_SECONDS:
                 continue
             if request.raft_group is not None and self._leader_hints.names(request.raft_group, request.address):
@@ -694,8 +696,8 @@ class ClientMachine:
                 node.probe_at < inf or not (self._direct or _is_pinned(request.frame.operations[0]))
             ):
                 silent[request.address] = None
-        if may_lag and not self._direct:
-            health.measure_lags(now)
+        if (has_late_request or health.is_measuring) and not self._direct:
+            health.measure_lags(now, has_late_request=has_late_request)
         for address in late_leaders:
             self._leader_hints.forget(address)
         for address in silent:

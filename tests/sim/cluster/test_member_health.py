@@ -7,6 +7,7 @@ import pytest
 
 from kvbus.cli.status.findings import findings, member_state
 from kvbus.client.api.options import default_params
+from kvbus.client.machine.node_health import LAG_ID
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
@@ -122,6 +123,24 @@ def test_clients_leave_a_node_while_only_their_link_to_it_is_slow():
     traffic.world.heal()
     traffic.run(5)
     assert traffic.receivers["n1"]
+
+
+def test_clients_notice_a_slow_link_to_a_node_that_they_are_not_using():
+    traffic = Traffic("cp", keys=1, rate=10.0)
+    traffic.assert_prompt()
+    unused = next(name for name in traffic.world.names if not traffic.receivers[name])
+    traffic.world.network.rule(traffic.ways(unused, peers=False), BadLine(delay=0.6))
+    traffic.run(5)
+    now = traffic.world.timeline.now
+    assert not any(shell.machine.links.is_usable(f"sim://{unused}", now) for shell in traffic.shells)
+
+
+@pytest.mark.parametrize("rate", [0.01, 20.0], ids=["idle", "using every node"])
+def test_clients_send_no_needless_pings(rate):
+    traffic, bodies = Traffic("cp", rate=rate), []
+    traffic.shells[0].on_request = lambda address, body: bodies.append(body)
+    traffic.run(6)
+    assert not [body for body in bodies if LAG_ID in body]
 
 
 def test_followers_depose_a_leader_whose_links_are_saturated():
