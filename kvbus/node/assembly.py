@@ -398,6 +398,7 @@ def assemble(
         reserved_votes=reserved_votes or ReservedVotes(),
         is_adopting=readiness.is_adopting,
         restored_at_ms=rollbacks.restored_at_ms,
+        restored_in=identity.unchecked_incarnation,
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, _features(registry))

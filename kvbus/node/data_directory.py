@@ -174,11 +174,10 @@ class DataDirectory:
             OSError: The disk is full or failing.
         """
         positions = self.positions_file.load(self.identity.peer_positions)
-        self.identity = replace(
-            self.identity.with_start(start_id, engine.recovered_lsn),
-            peer_positions=positions,
-            unchecked_since_ms=self.identity.unchecked_since_ms or max(wall_ms, 1),
-        )
+        identity = replace(self.identity.with_start(start_id, engine.recovered_lsn), peer_positions=positions)
+        if not identity.unchecked_since_ms:
+            identity = replace(identity, unchecked_since_ms=max(wall_ms, 1), unchecked_incarnation=identity.incarnation)
+        self.identity = identity
         self._save_identity()
         if self.identity.loss:
             self._log("rolled_back", {"reason": self.identity.loss})

@@ -138,6 +138,8 @@ class NodeIdentity:
     """See :mod:`kvbus.cluster.paxos`. A copied directory resets it, as it does its voter id."""
     unchecked_since_ms: int = 0
     """See :class:`kvbus.cluster.rollback_detector.RollbackDetector`."""
+    unchecked_incarnation: int = 0
+    """The incarnation of the start at ``unchecked_since_ms``, if that is set."""
 
     def find_loss(self, lsn: int) -> str:
         """Describe the loss if the log ends at ``lsn``, before an LSN that this file records. Else return nothing."""
@@ -363,6 +365,7 @@ class IdentityFile:
             **({"lineage": identity.lineage} if identity.lineage else {}),
             **({"met_founders": True} if identity.has_met_founders else {}),
             **({"unchecked_since_ms": identity.unchecked_since_ms} if identity.unchecked_since_ms else {}),
+            **({"unchecked_incarnation": identity.unchecked_incarnation} if identity.unchecked_since_ms else {}),
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -424,6 +427,7 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             lineage=str(fields.get("lineage", "")),
             has_met_founders=bool(fields.get("met_founders", False)),
             unchecked_since_ms=_unsigned(fields.get("unchecked_since_ms", 0), 64),
+            unchecked_incarnation=_unsigned(fields.get("unchecked_incarnation", 0), _INCARNATION_BITS),
             votes={
                 group: HardState(term, vote) for group, term, vote in cast("list[list[int]]", fields.get("votes", []))
             },

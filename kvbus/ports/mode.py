@@ -153,6 +153,8 @@ class ModeContext:
 
     The result is then a Unix time. The node's versions from before that time may have been deleted since.
     """
+    restored_in: int = 0
+    """The incarnation that started at ``restored_at_ms``. It dates the node's own writes without a clock."""
 
     @property
     def is_rebuilding(self) -> bool:

@@ -11,7 +11,7 @@ import pytest
 
 from kvbus.ports.mode import Limits
 from kvbus_modes.ap import MODE
-from kvbus_modes.ap.mode import EPOCH_BITS
+from kvbus_modes.ap.versions.siblings import EPOCH_BITS
 from tests.programs import output_of
 from tests.sim.bench import Bench, Reply
 from tests.tidy.tree import CHECKOUT

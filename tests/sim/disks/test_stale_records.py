@@ -4,6 +4,7 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
+from kvbus.torture.swarm.clocks import WrongClocks
 from tests.sim.rollback_matrix import KEYS, await_ready, restart
 from tests.sim.worlds import settled_world
 
@@ -50,6 +51,28 @@ def test_rolled_back_node_keeps_its_own_new_writes_but_revives_no_deleted_key():
         assert found == {**{key: [] for key in KEYS}, KEYS[0]: [b"written again"], KEYS[1]: [b"sibling"]}
         assert client.get(b"alone").values == [b"new"]
         assert client.get(b"kept", with_ttl=True).ttl_ms is not None
+
+
+@pytest.mark.parametrize("hours", [(0, -48, 0), (48, 0, 0)], ids=["behind at a restart", "ahead at the rollback"])
+def test_rolled_back_node_keeps_its_own_new_writes_whatever_its_clock_shows(hours):
+    world = deleting_cluster()
+    image, clocks = delete_after_image(world), WrongClocks(world)
+    at_rollback, at_write, at_rebuild = (each * 3_600_000 for each in hours)
+    world.partition("n1")
+    clocks.shift("n1", at_rollback)
+    world.roll_back("n1", image)
+    world.timeline.run(1)
+    clocks.shift("n1", at_write)
+    restart(world, "n1")
+    world.timeline.run(3)
+    world.client("n1").put(b"alone", b"new")
+    clocks.shift("n1", at_rebuild)
+    world.timeline.run(6)
+    world.heal()
+    world.timeline.run(3)
+    await_ready(world)
+    replies = world.client("n2").get_many([b"alone", KEYS[1]], cl="all")
+    assert [reply.values for reply in replies] == [[b"new"], []]
 
 
 def test_write_through_a_rolled_back_node_spreads_no_stale_sibling():

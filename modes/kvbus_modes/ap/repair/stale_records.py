@@ -2,8 +2,8 @@
 
 A disk image holds the keys that were deleted after it was taken. Their tombstones may have been collected, so nothing
 would stop the old versions from spreading. A collected version is at least a grace period older than the rollback. A
-version is therefore *stale* if it is half a grace period older. The other half is a margin for the clocks, so that the
-node keeps every write that it has accepted since the rollback.
+version is therefore *stale* if it is half a grace period older. The other half is a margin for the clocks. The
+writes that the node has coordinated since the rollback may have no other replica, so their epochs identify them.
 
 Each partition is handled in one of these ways:
 
@@ -43,8 +43,8 @@ from kvbus_modes.ap.repair.background import (
 from kvbus_modes.ap.repair.durability import until_durable
 from kvbus_modes.ap.repair.reconciliation import Direction, Step
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.record import split_at
-from kvbus_modes.ap.versions.siblings import LOGICAL_BITS
+from kvbus_modes.ap.versions.record import Cutoff, split_at
+from kvbus_modes.ap.versions.siblings import EPOCH_BITS, LOGICAL_BITS
 
 _TASK = "stale records"
 
@@ -72,7 +72,8 @@ class StaleRecordFilter:
         if not self._has_begun and (restored_at_ms := self._context.restored_at_ms()):
             margin_ms = int(self._context.tombstone_grace_seconds * 500)
             self._has_begun = True
-            self._replica.stale_before = max(min(restored_at_ms, wall_ms) - margin_ms, 0) << LOGICAL_BITS
+            timestamp = max(min(restored_at_ms, wall_ms) - margin_ms, 0) << LOGICAL_BITS
+            self._replica.stale_before = Cutoff(timestamp, self._context.me, self._context.restored_in << EPOCH_BITS)
 
     def start_due_tasks(self, tick: Tick, out: Effects) -> None:
         """Continue with the remaining partitions. Call this while ``Replica.stale_before`` is set."""
@@ -108,7 +109,7 @@ class StaleRecordFilter:
                 except (PeerCannotServe, ReadOnly):
                     is_done, rollbacks = False, replica.rollbacks
         if is_done:
-            replica.stale_before = 0
+            replica.stale_before = None
             self._anti_entropy.restart_rebuild()
         return b""
 
@@ -158,7 +159,7 @@ class StaleRecordFilter:
 
     def _has_stale_versions(self, prefix: bytes) -> Generator[None, bytes, bool]:
         for pairs, _, is_time_up in self._anti_entropy.trees.slices(prefix, prefix + AFTER_ALL, 0):
-            if any(split_at(record, self._replica.stale_before)[0] for _, record in pairs):
+            if (cutoff := self._replica.stale_before) and any(split_at(record, cutoff)[0] for _, record in pairs):
                 return True
             if is_time_up:
                 yield None

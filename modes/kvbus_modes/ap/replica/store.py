@@ -29,7 +29,7 @@ from kvbus_modes.ap.versions.context import Dot
 from kvbus_modes.ap.versions.expiry import RECORD_TIMES, frees_space, is_deleted, may_die
 from kvbus_modes.ap.versions.incoming import accept, check_all
 from kvbus_modes.ap.versions.pruning import keys_to_prune, may_be_prunable
-from kvbus_modes.ap.versions.record import spans, split_at
+from kvbus_modes.ap.versions.record import Cutoff, spans, split_at
 from kvbus_modes.ap.versions.removals import note_removed, note_stored
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, merge
 
@@ -76,9 +76,9 @@ class Replica:
         self.unreconciled_peers: NodeMask = 0
         # Whether the replica is rebuilding. It then serves no reads, because a missing key may exist elsewhere.
         self.is_rebuilding = is_rebuilding
-        # Unless this is 0, versions with an earlier timestamp come from a disk image and must not leave the node. The
+        # Unless this is None, the versions that are older come from a disk image and must not leave the node. The
         # partitions with a key prefix in ``filtered`` are exempt. See :mod:`~kvbus_modes.ap.repair.stale_records`.
-        self.stale_before = 0
+        self.stale_before: Cutoff | None = None
         self.filtered: set[bytes] = set()
         self.time_index = TimeIndex(engine, RECORD_TIMES)
         self.multi_get = engine.multi_get
@@ -410,9 +410,11 @@ class Replica:
         ]
 
     def _without_stale(self, record: bytes) -> bytes | None:
+        if self.stale_before is None:
+            return record
         stale, rest = split_at(record, self.stale_before)
         if stale and self._epoch_lease.continues(stale):
-            # Only a wrong clock makes a version of this lease stale, but its dot must never be issued again.
+            # The lease may have been inherited from the image, and a discarded dot must never be issued again.
             self._epoch_lease.end()
         return rest
 

@@ -117,11 +117,23 @@ def latest(record: bytes, sibling_spans: Sequence[Span]) -> Span:
     return max(sibling_spans, key=lambda span: (SIBLING.unpack_from(record, span.begin)[3], span.dot))
 
 
-def split_at(record: bytes, timestamp: int) -> tuple[bytes | None, bytes | None]:
-    """Return a record of the siblings that are older than ``timestamp``, and one of the others. None has no sibling."""
+class Cutoff(NamedTuple):
+    """A moment in the history of one server, as a timestamp and as the first version epoch that followed it."""
+
+    timestamp: int
+    server: int
+    epoch: int
+
+
+def split_at(record: bytes, cutoff: Cutoff) -> tuple[bytes | None, bytes | None]:
+    """Return a record of the siblings that are older than ``cutoff``, and one of the others. None has no sibling.
+
+    A sibling of a later epoch of the cutoff's server is never older, even if a wrong clock has made its timestamp.
+    """
     older, newer = list[bytes](), list[bytes]()
     for span in spans(record):
-        is_older = SIBLING.unpack_from(record, span.begin)[3] < timestamp
+        server, epoch, _, timestamp, *_ = SIBLING.unpack_from(record, span.begin)
+        is_older = timestamp < cutoff.timestamp and not (server == cutoff.server and epoch >= cutoff.epoch)
         (older if is_older else newer).append(record[span.begin : span.end])
     return assemble(older) if older else None, assemble(newer) if newer else None
 

@@ -62,6 +62,13 @@ from kvbus_modes.ap.versions.record import (
 )
 from kvbus_modes.ap.versions.version_vectors import VECTOR_HEADS, counter_at, newest_epoch, own_entry_at, with_next
 
+EPOCH_BITS = 38
+"""The number of low bits of a version epoch that hold a counter.
+
+A write is identified by its dot: (node, version epoch, counter). The high bits of a version epoch hold the node's
+incarnation, which counts its starts. Each start therefore has its own block of epochs, and the ``EpochLease`` issues
+them so that no dot is used twice. Version epochs are unrelated to topology epochs.
+"""
 LOGICAL_BITS = 16
 """The number of low bits of a timestamp that hold a counter. The high bits hold Unix time in milliseconds."""
 
