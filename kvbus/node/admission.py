@@ -31,6 +31,8 @@ from kvbus.ports.mode import Mode, ModeContext
 
 _STARTUP_WAIT_SECONDS = 2.0
 """How long a starting node waits for links to all other members before it serves clients without them."""
+_JOIN_WAIT_SECONDS = 0.5
+"""How long a new member waits for its last link. The others have not started with it, so that member is faulty."""
 
 
 class Admission:
@@ -60,7 +62,7 @@ class Admission:
         self.is_starting = True
         self.is_closed = readiness.is_adopting()
         self.unsupported: Mapping[str, str] = {}
-        self._startup_deadline = inf
+        self._started_at = inf
         # The requests that arrived during start-up, and their deadlines. All three are empty afterwards.
         self._queued_requests: list[RequestColumns] = []
         self._queued_scans: list[ScanRequest] = []
@@ -144,12 +146,9 @@ class Admission:
 
     def _queue_during_startup(self, tick: Tick, out: Effects) -> Tick:
         """Queue the tick's requests while the node is starting. The tick that ends the start-up receives them all."""
-        self._startup_deadline = min(self._startup_deadline, tick.now + _STARTUP_WAIT_SECONDS)
-        self.is_starting = (
-            tick.now < self._startup_deadline
-            and self._is_waiting_for_peers()
-            and not (tick.is_stopping or self._links.rejected_reason)
-        )
+        self._started_at = min(self._started_at, tick.now)
+        deadline = self._started_at + self._startup_seconds()
+        self.is_starting = tick.now < deadline and not (tick.is_stopping or self._links.rejected_reason)
         requests, scans = self._queued_requests + tick.requests, self._queued_scans + tick.scans
         if not self.is_starting:
             for columns in self._queued_requests:
@@ -160,17 +159,22 @@ class Admission:
             return tick.replace(requests=self._reject_expired(requests, tick.now, out), scans=scans)
         self._queued_requests, self._queued_scans = requests, scans
         self._deadlines |= {columns: tick.now + columns.options.deadline_ms / 1000 for columns in tick.requests}
-        out.wake(self._startup_deadline)
+        out.wake(deadline)
         return tick.replace(requests=[], scans=[])
 
-    def _is_waiting_for_peers(self) -> bool:
-        """Return whether the node lacks a link to a member, a peer's newer topology or samples of its peers' clocks.
+    def _startup_seconds(self) -> float:
+        """Return how long the node waits for missing links, a peer's newer topology or samples of its peers' clocks.
 
         The newer topology matters because a keyspace may have been dropped in it.
         """
-        if self._topology.member_mask & ~self._links.reachable() or self._readiness.peers_ahead():
-            return True
-        return self._clock is not None and self._clock.awaits_samples
+        if self._readiness.peers_ahead() or (self._clock is not None and self._clock.awaits_samples):
+            return _STARTUP_WAIT_SECONDS
+        topology, me = self._topology, self._links.me
+        others = topology.member_mask & ~(1 << me)
+        if not (missing := (others & ~self._links.reachable()).bit_count()):
+            return 0.0
+        is_new = not (topology.witnesses >> me & 1 or any(me in owners for owners in topology.owners))
+        return _JOIN_WAIT_SECONDS if is_new and missing == 1 and others.bit_count() > 2 else _STARTUP_WAIT_SECONDS
 
     def _reject_expired(self, requests: list[RequestColumns], now: float, out: Effects) -> list[RequestColumns]:
         """Reject the requests whose deadline passed during start-up, and return the others.
