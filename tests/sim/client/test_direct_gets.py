@@ -12,6 +12,7 @@ from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.links import Links
 from kvbus.errors import ClientError, RequestTimeout, WrongType
 from kvbus.node.admin import AdminRequests
 from kvbus.sim import network
@@ -186,7 +187,7 @@ def late_reports(monkeypatch):
 
 
 @pytest.mark.usefixtures("late_reports")
-def test_value_of_a_deposed_leader_is_not_accepted():
+def test_value_of_a_deposed_leader_is_not_accepted(monkeypatch):
     world = Cluster("cp")
     client, deposed = world.connect(), world.leader()
     others = [name for name in world.names if name != deposed]
@@ -194,7 +195,11 @@ def test_value_of_a_deposed_leader_is_not_accepted():
     world.rule([way for name in others for way in ((name, deposed), (deposed, name))], BadLine(clog=True))
     world.timeline.run(5, until=lambda: world.leader(others[0]) in others)
     world.client(others[0]).put(b"k", b"new")
-    assert world.ask_directly(deposed, deposed, others[0])["values"] == [b"old"]
+    # A follower that has noticed the lost link reports no term, and the client would then compare nothing.
+    monkeypatch.setattr(Links, "reachable", lambda self: world.topology.member_mask)
+    outdated = world.ask_directly(deposed, deposed, others[0])
+    assert outdated["values"] == [b"old"]
+    assert all(world.ask_directly(name, deposed, name)["stamp"] > outdated["stamp"] for name in others)
     world.timeline.at(world.timeline.now + 0.1, world.heal)
     world.timeline.at(world.timeline.now + 0.1, lambda: world.processes[deposed].run_clock_at(1.0))
     assert client.get(b"k").value == b"new"
