@@ -80,6 +80,11 @@ class LeaderTransfer:
         self._transferred_away[group_id] = group.log.term, now
         return True
 
+    def has_just_transferred_away(self, group_id: int, now: float) -> bool:
+        """Return whether :meth:`transfer_away` has recently started a transfer of this group, in any term."""
+        _, tried_at = self._transferred_away.get(group_id, (0, -inf))
+        return now < tried_at + _STABLE_SECONDS
+
     def review(self, now: float, output: Output) -> None:
         """Hand each group that this node leads to its wanted leader.
 

@@ -469,17 +469,22 @@ class Dispatcher:
     ) -> list[PendingRequest]:
         """Fail the writes for which the group has no disk space, and return the others.
 
-        If this node is full and a majority is not, it transfers its leadership instead.
+        If this node lacks the space and a majority is not full, it transfers its leadership instead.
         """
-        reserve = self._full_disks.reserve
+        reserve, transfer = self._full_disks.reserve, self._replicas.leader_transfer
         error = self._full_disks.majority_error(group_id, self._replicas.groups.get(group_id))
-        if not error and reserve.is_full and self._replicas.leader_transfer.transfer_away(group_id, now, self._output):
+        if not error and reserve.is_full and transfer.transfer_away(group_id, now, self._output):
             return list(requests)
         for request in requests:
             group_request = request.group_request
             if size_bytes := new_data_bytes(group_request):
                 if not error and (not reserve.is_low or reserve.admit(size_bytes, WriteKind.NEW_DATA)):
                     continue
+                # Writes that await a flush can use up the room before the disk is full. If the leadership returns at
+                # once, the next leader has had no room either.
+                may_fit_elsewhere = not (error or transfer.has_just_transferred_away(group_id, now))
+                if may_fit_elsewhere and transfer.transfer_away(group_id, now, self._output):
+                    break
                 if not keep_deletes(request, error or reserve.error()):
                     self._fail(request, error or reserve.error(), now, out)
                     continue
