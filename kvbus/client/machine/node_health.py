@@ -105,10 +105,14 @@ class NodeHealth:
             if node.pinged_at == inf and address in (links.local or links.nodes) and links.is_usable(address, now)
         }
         quiet = [address for address, node in choices.items() if now >= node.heard_at + _QUIET_SECONDS]
+        if len(quiet) == len(choices):
+            # The client has been idle. One that sends requests so rarely would pay a round of pings for each of them.
+            self.quiet_at = now + _QUIET_SECONDS
+            return []
         for address in quiet:
             choices.pop(address).pinged_at = now
             self.is_measuring = True
-        heard_at = min((node.heard_at for node in choices.values()), default=now)
+        heard_at = min(node.heard_at for node in choices.values())
         self.quiet_at = max(heard_at + _QUIET_SECONDS, now + len(quiet) / _PINGS_PER_SECOND)
         return [(address, _LAG_BODY) for address in quiet]
 
@@ -218,8 +222,13 @@ class NodeHealth:
         # Any other suspect may only be working on a slow request, so it is a better choice than an isolated node.
         hung = [each for each in suspects if links.nodes[each].has_timed_out or self.is_reported_as_hung(each)]
         reports = {address: node.report for address, node in links.nodes.items() if node.report and address not in hung}
+
+        def is_local_link(address: str, peer: str) -> bool:
+            # If no data centre is remote, this includes the peers to which the client has no connection.
+            return not links.local or {peer, names.get(address)} <= local
+
         lost = {
-            address: [*each.unreachable, *(name for name in each.slow if {name, names.get(address)} <= local)]
+            address: [*each.unreachable, *(name for name in each.slow if is_local_link(address, name))]
             for address, each in reports.items()
         }
         self.isolated = [

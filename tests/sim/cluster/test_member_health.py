@@ -135,11 +135,11 @@ def test_clients_notice_a_slow_link_to_a_node_that_they_are_not_using():
     assert not any(shell.machine.links.is_usable(f"sim://{unused}", now) for shell in traffic.shells)
 
 
-@pytest.mark.parametrize("rate", [0.01, 20.0], ids=["idle", "using every node"])
+@pytest.mark.parametrize("rate", [0.01, 0.2, 20.0], ids=["idle", "rarely used", "using every node"])
 def test_clients_send_no_needless_pings(rate):
     traffic, bodies = Traffic("cp", rate=rate), []
     traffic.shells[0].on_request = lambda address, body: bodies.append(body)
-    traffic.run(6)
+    traffic.run(8)
     assert not [body for body in bodies if LAG_ID in body]
 
 
