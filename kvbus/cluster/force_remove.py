@@ -32,7 +32,7 @@ class Report(NamedTuple):
     """A member's report on its replicas under the topology of ``epoch``.
 
     The report says whether the member's AP replicas are being rebuilt and whether its disk is full. It also gives the
-    state of the member's replica in each Raft group, and the members that it cannot reach.
+    state of the member's replica in each Raft group, and the members that it cannot reach or finds slow.
     """
 
     epoch: int

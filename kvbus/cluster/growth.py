@@ -43,7 +43,7 @@ def keeps_quorums(
     if has_raft_groups and topology.raft_group_of[partition] == partition:
         # Neither a learner nor a member with a full disk helps to commit entries.
         working &= ~mask_of([peer for peer, each in reports.items() if each.is_full or partition not in each.groups])
-        # A member that another one cannot reach may be cut off from the leader.
+        # A member that another one cannot reach promptly may be cut off from the leader.
         for peer in [peer for peer in topology.raft_voters[partition] if working >> peer & 1 and peer in reports]:
             working &= ~reports[peer].unreachable
         quorums.append(mask_of(topology.raft_voters[partition]))

@@ -373,7 +373,8 @@ class Membership:
             elif frame[0] == QUERY:
                 is_full = self._engine.read_only or self._reserve.is_full
                 report = local_report(self._topology.epoch, self._modes, is_full=is_full)
-                report = report._replace(unreachable=self._topology.member_mask & ~self._links.reachable())
+                prompt = self._links.reachable() & ~self._links.marked[Impairment.SLOW]
+                report = report._replace(unreachable=self._topology.member_mask & ~prompt)
                 self._send(out, peer, report.encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
                 query_id, report = decode_report(frame)
