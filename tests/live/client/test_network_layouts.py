@@ -90,6 +90,13 @@ async def check_modify(client, key):
     assert (await done(client.get(key))).value == b"0"
 
 
+async def check_collection(client, key):
+    numbers = client.collection(f"{key.hex()}/", int)
+    await done(numbers.put("a", 1))
+    assert await done(numbers.get("a")) == 1
+    assert (await done(numbers.page())).items == [("a", 1)]
+
+
 async def check_touch(client, key):
     await done(client.put(key, "v"))
     assert await done(client.touch(key, 60_000)) is True
@@ -158,6 +165,7 @@ CHECKS = {
     "transact": check_transact,
     **dict.fromkeys(("put_many", "get_many", "delete_many"), check_batches),
     "modify": check_modify,
+    "collection": check_collection,
     "touch": check_touch,
     **dict.fromkeys(("scan", "scan_page"), check_scan),
     **dict.fromkeys(("add", "remove", "members"), check_set),
