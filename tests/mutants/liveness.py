@@ -97,6 +97,6 @@ MUTANTS = [
         starts_as_learner,
         ("members",),
         theme=LIVENESS,
-        first_seed=685,
+        first_seed=436,
     ),
 ]
