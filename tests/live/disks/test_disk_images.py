@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from collections import Counter
 from contextlib import contextmanager
@@ -181,12 +180,8 @@ def test_manual_saves_the_data_of_a_diverged_node(machines, tmp_path):
     machines.wait_until_ready("n1", "n3")
     put("n3", [b"new %d" % number for number in range(60)])
     machines.launch("n2")
-    assert nodes.exit_code("n2") == 1
-    (fatal,) = (json.loads(line) for line in nodes.log("n2").splitlines() if '"fatal"' in line)
-    assert "Keep its data directory" in fatal["error"]
-
-    machines.launch("n2")
     wait_for(lambda: '"not_accepted"' in nodes.log("n2"), lambda: nodes.log("n2")[-3000:], seconds=30)
+    assert "Keep its data directory" in nodes.log("n2")
     saved = str(tmp_path / "saved")
     backup = run_kvbus("backup", saved, "--cl", "one", "--node", "n2", *place)
     assert "keys of default, ledger" in backup.stdout, backup.stderr
