@@ -150,6 +150,15 @@ def test_followers_depose_a_leader_whose_links_are_saturated():
     traffic.assert_prompt()
 
 
+def test_writes_that_a_deposed_leader_has_not_replicated_go_to_the_next_leader():
+    traffic = Traffic("cp", rate=10.0)
+    traffic._put(traffic.world.open_shell("n1"))
+    traffic.world.network.rule(traffic.ways("n1", clients=False), BadLine(delay=0.3))
+    traffic.run(8)
+    assert not led_by(traffic.world, "n1")
+    assert not traffic.errors
+
+
 def test_second_outage_after_half_a_minute_fails_no_call():
     traffic = Traffic("cp", rate=2.0)
     traffic.cut(traffic.ways("n1"), 3)

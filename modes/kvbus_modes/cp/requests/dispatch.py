@@ -194,7 +194,7 @@ class Dispatcher:
         """Complete a proposal whose log index has been applied.
 
         ``term`` is the term of the applied entry. If the proposal has a different term, another leader has overwritten
-        the proposed entry.
+        the proposed entry. Its writes can then never take effect, so they are routed again.
         """
         end = 0
         for request in proposal.requests:
@@ -208,11 +208,8 @@ class Dispatcher:
                     each if isinstance(each, ClientError) else (each, []) for each in outcomes[begin:end]
                 ]
                 self._complete(request, request.results or request_results, term, now, out)
-            elif request.results is not None:
-                request.phase, request.retry_at, request.results = Phase.WAITING, now, None
             else:
-                message = "the leader changed before the write was committed, and nothing was written; try again"
-                self._fail(request, NoQuorum(message), now, out)
+                request.phase, request.retry_at, request.results = Phase.WAITING, now, None
 
     def _handle_confirmed_reads(self, requests: Sequence[PendingRequest], now: float, out: Effects) -> None:
         """Serve the gets from the applied state, and queue the scans."""
