@@ -32,6 +32,8 @@ _UNANSWERED_PROBES, _LATE_PROBES = 3, 4
 _RECENT_CHECKS = 8
 _SLOW_SECONDS = 3.0
 """A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
+_NARROW_SECONDS = 40.0
+"""A link that was slow while it was congested counts as narrow for this long, because new data would fill it again."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 """A peer that has recovered from a short pause is allowed that much more time for a while, so a link does not flap."""
 
@@ -50,10 +52,11 @@ class _Peer:
     late_checks: int = 0
     unanswered_checks: int = 0
     slow_until: float = -inf
+    narrow_until: float = -inf
 
 
 class HangDetector:
-    """Maintains ``Links.hung`` and the impairment ``SLOW``. The probes are the queries of ``clock``.
+    """Maintains ``Links.hung``, ``Links.narrow`` and the impairment ``SLOW``. The probes are queries of ``clock``.
 
     Attributes:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
@@ -116,6 +119,8 @@ class HangDetector:
             keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= _UNANSWERED_PROBES
             if keeps_missing or (is_late and state.late_checks.bit_count() >= _LATE_PROBES):
                 state.slow_until = now + _SLOW_SECONDS
+                if peer in links.delays:
+                    state.narrow_until = now + _NARROW_SECONDS
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= is_unanswered << peer
@@ -140,4 +145,5 @@ class HangDetector:
         self.has_suspects = suspects != 0
         self._wake_at = self.check_at if suspects & ~links.hung else now + _MAX_GAP_SECONDS
         links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
+        links.narrow = mask_of([peer for peer, state in self._peers.items() if now < state.narrow_until])
         return timed_out

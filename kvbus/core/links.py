@@ -151,6 +151,8 @@ class Links:
         # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
         self.on_probation: NodeMask = 0
         self.crashed: NodeMask = 0
+        # The peers whose links have recently been saturated by data, even if those links are idle now.
+        self.narrow: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
         self.marked: dict[Impairment, NodeMask] = dict.fromkeys(Impairment, 0)
         self._impaired: NodeMask = 0

@@ -176,9 +176,11 @@ class Replicas:
 
     def _rank_as_leader(self, member: NodeIndex) -> int:
         """Return the impairments for which this node would depose ``member``. A full node is the worse leader."""
-        if not self._links.unreliable() >> member & 1 or self.full_disks.reserve.is_full:
+        links, worst = self._links, Impairment.SLOW | Impairment.PROBATION
+        if not (links.unreliable() | links.narrow) >> member & 1 or self.full_disks.reserve.is_full:
             return 0
-        return self._links.rank(member, self._polled_at) & (Impairment.SLOW | Impairment.PROBATION)
+        # If all links are narrow, only those of the leader are saturated, and its successor would be just as slow.
+        return worst if links.narrow >> member & 1 else links.rank(member, self._polled_at) & worst
 
     def _open_log(self, group_id: int, move_epoch: int = 0) -> GroupLog:
         return GroupLog(self._log, group_id, self._incarnation, move_epoch, self._context.reserved_votes)

@@ -14,7 +14,9 @@ from kvbus.errors import ClientError
 from kvbus.ports.mode import Limits
 from kvbus.sim.cpu import TICK_COST
 from kvbus.sim.network import BadLine
+from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.workloads.script import ScriptOperation
+from kvbus.wire.peer_fragments import encode_congestion
 from tests.sim.surveys import led_by, survey_of
 from tests.sim.worlds import settled_world
 
@@ -148,6 +150,23 @@ def test_followers_depose_a_leader_whose_links_are_saturated():
     traffic.world.network.limit_bandwidth(traffic.ways("n1", clients=False), 500)
     traffic.run(7)
     traffic.assert_prompt()
+
+
+def test_followers_stop_deposing_if_every_leader_saturates_its_links():
+    traffic = Traffic("cp", keys=1)
+    world = traffic.world
+    group = raft_groups_of(world.processes["n1"])[world.topology.raft_group_of[world.partition_of("default", b"key/0")]]
+    terms = []
+    for _ in range(60):
+        world.heal()
+        if group.leader is not None:
+            ways = traffic.ways(world.name_of(group.leader), clients=False)
+            world.network.rule(ways, BadLine(delay=0.3))
+            for sender, receiver in ways:
+                world.processes[world.name_of(receiver)].receive_frames(sender, [encode_congestion(0.3)])
+        traffic.run(0.5)
+        terms.append(group.log.term)
+    assert terms[0] < terms[20] == terms[-1]
 
 
 def test_writes_that_a_deposed_leader_has_not_replicated_go_to_the_next_leader():
