@@ -56,6 +56,7 @@ PRUNE_CLOCKS = "prune_clocks"
 EMPTY_PARTITIONS = "empty_partitions"
 RANGE_REPAIR = "range_repair"
 DIGEST_READS = "digest_reads"
+SHORT_SCANS = "short_scans"
 SHORT_RECEIPTS = "short_receipts"
 CLUSTER_TIME = "cluster_time"
 SWITCH_MODE = "switch_mode"
@@ -91,6 +92,7 @@ FEATURES: dict[str, Feature] = {
     EMPTY_PARTITIONS: Feature(),
     RANGE_REPAIR: Feature(),
     DIGEST_READS: Feature(),
+    SHORT_SCANS: Feature(),
     SHORT_RECEIPTS: Feature(),
     CLUSTER_TIME: Feature(),
     SWITCH_MODE: Feature(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
 from random import Random
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from kvbus.core.keyspace import partition_of_key
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.tick import Tick
+from kvbus.core.topology.features import SHORT_SCANS
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.ports.mode import Limits
 from kvbus.wire.peer_frames import pack_head, unpack_head
@@ -58,6 +60,15 @@ def test_values_are_returned_on_request(limit: int) -> None:
     world, keys = filled(5, 40)
     found = pages(world, 1, limit=limit, with_values=True)
     assert [value for page in found for value in page["values"]] == [[key] for key in in_order(world, keys)]
+
+
+@pytest.mark.parametrize("features", [(SHORT_SCANS,), ()])
+def test_request_is_short_if_the_peer_supports_that_and_still_covers_the_highest_key(features) -> None:
+    world, highest, sizes = Bench(5, features=features), b"\xff" * 1024, []
+    world.ask(0, "put", key=highest, value=b"v", w=3)
+    world.network.tap = lambda way, frames: sizes.extend(len(frame) for frame in frames if frame[0] == SCAN)
+    assert [world.ask(node, "scan")["keys"] for node in range(5)] == [[highest]] * 5
+    assert (max(sizes) < 100) == bool(features)
 
 
 def test_page_reports_remaining_ttls_on_request_if_a_value_expires() -> None:
@@ -190,6 +201,14 @@ def test_slow_page_ends_early_and_the_next_page_continues() -> None:
     assert not any("degraded" in page for page in found)
     assert [key for page in found for key in page["keys"]] == [b"kept"]
     assert 2 < len(found) < 10
+
+
+def test_page_stops_hedging_if_all_replicas_are_equally_slow() -> None:
+    world, batches = Bench(3, partitions=1024), []
+    world.network.slow = {(1, 0): 0.2, (2, 0): 0.2}
+    world.network.tap = lambda way, frames: batches.extend(unpack_head(f).batch for f in frames if f[0] == SCAN)
+    assert world.ask(0, "scan")["cursor"] is None
+    assert list(Counter(batches).values()) == [2, 1, 1, 1]
 
 
 def test_many_partitions_are_requested_in_chunks() -> None:

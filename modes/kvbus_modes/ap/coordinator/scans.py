@@ -27,7 +27,8 @@ from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
-from kvbus.core.types import BatchId, NodeIndex
+from kvbus.core.topology.features import SHORT_SCANS
+from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import (
     BadRequest,
     ClientError,
@@ -40,7 +41,7 @@ from kvbus.errors import (
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.batch import MOVING, PEER_UNREADABLE, REBUILDING, Batch
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv, LocalData
-from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, scan_payload
+from kvbus_modes.ap.frames import MAX_SCAN_PARTITIONS, REVERSE, SCAN, SHORT_END, scan_payload
 from kvbus_modes.ap.replica.ranges import ANSWER_WORK, UNREADABLE_SCAN, ScanResult, collect, partitions_of
 from kvbus_modes.ap.versions.expiry import dead_since, remaining_ttls
 from kvbus_modes.ap.versions.siblings import merge, read
@@ -63,6 +64,8 @@ class ScanBatch(Batch):
     __slots__ = (
         "end",
         "hedge_at",
+        "hedge_seconds",
+        "hedged",
         "items",
         "keyspace",
         "last_partition",
@@ -84,6 +87,9 @@ class ScanBatch(Batch):
     last_partition: int
     unqueried: list[NodeIndex]
     hedge_at: float
+    hedge_seconds: float
+    """The wait before a hedged request. It doubles after a useless one, because this node's own link may be slow."""
+    hedged: NodeMask
     responses: dict[NodeIndex, ScanResult]
     items: list[tuple[bytes, list[bytes]]]
     ttls_ms: list[list[int | None]]
@@ -107,7 +113,7 @@ class ScanBatch(Batch):
         self.id = id
         self.replicas = replicas
         self.requirement = requirement
-        self.answered = self.awaited = self.lost = 0
+        self.answered = self.awaited = self.lost = self.hedged = 0
         self.responses = {}
 
     def is_late(self, now: float) -> bool:
@@ -121,6 +127,7 @@ class ScanCoordinator:
     def __init__(self, local: LocalData, env: BatchEnv, *, topology: Topology, reply_bytes: int) -> None:
         self._replica = local.replica
         self._links = env.links
+        self._peer_supports = env.peer_supports
         self._replies = env.replies
         self._deadline_timer = env.deadline_timer
         self._ownership = local.ownership
@@ -152,6 +159,7 @@ class ScanCoordinator:
         batch.request, batch.keyspace, batch.resolve = request, keyspace, resolve
         batch.start, batch.end = request.range or (self._resume(request, keyspace), b"")
         batch.items, batch.ttls_ms, batch.unqueried, batch.size, batch.stride = [], [], [], 0, 1
+        batch.hedge_seconds = _HEDGE_SECONDS
         self.in_flight[batch.id] = batch
         self._deadline_timer.wake_by(batch.deadline)
         self._enqueue(batch)
@@ -220,6 +228,7 @@ class ScanCoordinator:
             self._deadline_timer.wake_by(batch.deadline)
             if not batch.queued:
                 if batch.unqueried and now >= batch.hedge_at:
+                    batch.hedged |= 1 << batch.unqueried[-1]
                     self._query_next(batch, now, wall_ms, out)
                 self._check_quorum(batch, now, wall_ms, out)
         if self.queue:
@@ -272,13 +281,15 @@ class ScanCoordinator:
         node = batch.unqueried.pop()
         batch.awaited |= 1 << node
         if batch.unqueried:
-            batch.hedge_at = now + _HEDGE_SECONDS + self._links.median_seconds(batch.unqueried[-1])
+            batch.hedge_at = now + batch.hedge_seconds + self._links.median_seconds(batch.unqueried[-1])
         request = batch.request
         limit = min((request.limit - len(batch.items) + 1) * batch.stride, ANSWER_WORK)
         if node != self._me:
-            flags = REVERSE if request.reverse else 0
+            end, flags = batch.end, REVERSE if request.reverse else 0
+            if end[ENGINE_HEAD_BYTES:] == AFTER_ALL and self._peer_supports(node, SHORT_SCANS):
+                end, flags = end[:ENGINE_HEAD_BYTES], flags | SHORT_END
             head = pack_head(SCAN, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
-            out.send_peer(node, head + scan_payload(batch.start, batch.end, request.prefix, limit))
+            out.send_peer(node, head + scan_payload(batch.start, end, request.prefix, limit))
             self._links.sent(node, now)
             return
         if self._ownership.is_any_fenced(partitions_of(batch.start, batch.end), batch.replicas.epoch):
@@ -353,6 +364,8 @@ class ScanCoordinator:
         """Add the keys up to the frontier to the page. Then queue the next run or send the page."""
         batch.release(self._links)
         self._replies.mark(batch, batch.keyspace, now)
+        if batch.hedged and not batch.hedged & batch.answered:
+            batch.hedge_seconds *= 2
         responses = list(batch.responses.values())
         reverse = batch.request.reverse
         frontiers = [response.keys[0 if reverse else -1] for response in responses if not response.exhausted]

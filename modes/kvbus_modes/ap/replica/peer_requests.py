@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvbus.core.columns import pack_column
 from kvbus.core.flow_control.storage_budget import StorageBudget
+from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import Lsn, NodeIndex
@@ -149,7 +150,10 @@ class PeerRequestHandler:
         Raises:
             PeerProtocolError: The frame violates the protocol.
         """
-        self.queued_scans.append(_Scan(peer, head, *frames.decode_scan(frame)))
+        start, end, prefix, limit = frames.decode_scan(frame)
+        if head.flags & frames.SHORT_END:
+            end += AFTER_ALL
+        self.queued_scans.append(_Scan(peer, head, start, end, prefix, limit))
 
     def serve_scans(self, now: float, out: Effects) -> None:
         """Serve queued scans up to the work of one full response, so that other requests do not wait for all."""
