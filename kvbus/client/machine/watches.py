@@ -123,12 +123,13 @@ _Exchange = Generator[tuple[str, RequestParams] | None, Fields, None]
 
 
 class _Feed:
-    """The part of a watch that polls one node. Requests go to ``address``, which may belong to a relaying node."""
+    """The part of a watch that polls one node. Requests go to the node ``via`` at ``address``, which may be a relay."""
 
     steps: _Exchange
 
-    def __init__(self, owner: _Running, source: Source, address: str, *, is_relayed: bool, now: float) -> None:
-        self.owner, self.source, self.address, self.is_relayed = owner, source, address, is_relayed
+    def __init__(self, owner: _Running, source: Source, via: str, address: str, now: float) -> None:
+        self.owner, self.source, self.via, self.address = owner, source, via, address
+        self.is_relayed = via != source.member.name
         self.started_at = self.paused_at = now
         self.request: tuple[str, RequestParams] | None = None
         self.has_replied = False
@@ -279,7 +280,7 @@ class Watches:
         left = {name for name in delaying if min(ranks.values()) & _DELAYS_CHANGES < delaying[name]}
         for running in self.running:
             # The feeds have not failed, so there is no backoff, and they return if all other replicas are worse.
-            staying = [feed for feed in running.feeds if feed.source.member.name not in left]
+            staying = [feed for feed in running.feeds if left.isdisjoint((feed.source.member.name, feed.via))]
             if len(staying) < len(running.feeds):
                 running.feeds, running.plan_at = staying, self._now
 
@@ -365,11 +366,11 @@ class Watches:
         running.plan_at = None
         for source in sources:
             name = source.member.name
-            if self._delaying.get(name):
+            via = name if name in connected else relays[0]
+            if self._delaying.get(via):
                 # Try again when a better node is no longer avoided.
-                self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != name)])
-            address = connected.get(name) or connected[relays[0]]
-            feed = _Feed(running, source, address, is_relayed=name not in connected, now=now)
+                self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != via)])
+            feed = _Feed(running, source, via, connected[via], now)
             delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)
             node = NodeWatch(running.state, source, Operation, lambda: self._now, delivers_initial=delivers)
             feed.steps = self._exchange(feed, node)
