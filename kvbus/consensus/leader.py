@@ -23,7 +23,7 @@ _MAX_APPEND_BYTES = 1 << 20
 _MAX_APPEND_ENTRIES = 1024
 _MAX_IN_FLIGHT_ENTRIES = 8192
 """The maximum number of unacknowledged entries in flight to one follower."""
-_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.2, 5.0
+_MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.2, 5.0
 """The bounds of the backoff, in seconds, before entries that a follower has not accepted are sent again."""
 _MAX_FORMING_SECONDS = 3.0
 """How long the first leader of a group waits for all followers to become voters. One of them may have failed."""
@@ -103,7 +103,7 @@ class Progress:
         elif self.responded_at < self.resend_at + delay_seconds:
             return 0
         else:
-            limit, self.backoff_seconds = 1, min(2 * self.backoff_seconds, _MAX_BACKOFF_SECONDS)
+            limit, self.backoff_seconds = 1, min(2 * self.backoff_seconds, MAX_BACKOFF_SECONDS)
         self.resend_at = self.responded_at + self.backoff_seconds
         return limit
 

@@ -249,6 +249,36 @@ def test_followers_store_an_entry_that_was_in_flight_when_their_disks_filled():
     assert full_nodes(world) == sorted(followers)
 
 
+def cluster_with_an_entry_that_only_the_leader_can_store():
+    keyspaces = {"default": Keyspace(name="default", mode="cp")}
+    world = World(3, seed=1, partitions=4, raft_groups=1, keyspaces=keyspaces)
+    world.settle()
+    leader, *followers = world.owners("default", b"key")
+    client = world.client(leader)
+    client.admin("keyspace", {"name": "large", "mode": "cp", "value_bytes": 1 << 20})
+    for name in followers:
+        world.processes[name].disk.size_bytes = DISK_BYTES
+    world.timeline.run(2)
+    with pytest.raises(ClientError):
+        client.put(b"key", Random(2).randbytes(DISK_BYTES // 3), keyspace="large")
+    return world, client
+
+
+def test_leader_refuses_new_data_while_its_followers_refuse_an_entry():
+    world, client = cluster_with_an_entry_that_only_the_leader_can_store()
+    assert not full_nodes(world)
+    with pytest.raises(ReadOnly, match="the disk is full on"):
+        client.put(b"key", VALUE)
+
+
+def test_drop_lets_the_followers_store_an_entry_that_they_have_refused():
+    world, client = cluster_with_an_entry_that_only_the_leader_can_store()
+    client.admin("drop_keyspace", {"name": "large", "generation": 0})
+    world.timeline.run(5)
+    client.put(b"key", VALUE)
+    assert client.get(b"key").value == VALUE
+
+
 def test_follower_keeps_its_data_while_the_snapshot_would_not_fit():
     world = cluster("cp", ["n3"], placement="one")
     client, process = world.client("n1"), world.processes["n3"]

@@ -7,11 +7,14 @@ stores the entry in its reserve.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
+from math import inf
 
 from kvbus.consensus.group import Group
+from kvbus.consensus.leader import MAX_BACKOFF_SECONDS
 from kvbus.consensus.messages import AppendEntries
+from kvbus.core.keyspace import space_of_key
 from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex, NodeMask
@@ -23,6 +26,8 @@ from kvbus_modes.cp.raft.entries import decode
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 _STUCK_SECONDS = 30.0
+_REFUSAL_SECONDS = MAX_BACKOFF_SECONDS + 1.0
+"""A refusal expires after this time, because a leader that still wanted to send the entry would have repeated it."""
 
 
 def touched_bytes(engine: Engine, keys: Sequence[bytes]) -> int:
@@ -35,18 +40,23 @@ def touched_bytes(engine: Engine, keys: Sequence[bytes]) -> int:
 
 
 def fitting_count(
-    engine: Engine, receipt_keys: ReceiptKeys, entries: Sequence[bytes], kind: WriteKind = WriteKind.REPLICATED_DATA
+    engine: Engine,
+    receipt_keys: ReceiptKeys,
+    entries: Sequence[bytes],
+    kind: WriteKind = WriteKind.REPLICATED_DATA,
+    dropped: Container[int] = (),
 ) -> int:
     """Return how many of another member's entries, from the first one on, this node has room for.
 
-    ``kind`` applies to the entries with new data. Touches, deletes and the receipts of deletes always fit.
+    ``kind`` applies to the entries with new data. Touches, deletes and the receipts of deletes always fit. So do the
+    writes to the keyspaces whose numbers are in ``dropped``.
     """
     reserve = reserve_of(engine)
     for at, entry in enumerate(entries if reserve.size_bytes else ()):
         if not reserve.admit(len(entry), kind):
             change = decode(entry)
-            writes = zip(change.keys, change.values, strict=True)
-            if any(value is not None and not receipt_keys.is_receipt(key) for key, value in writes):
+            puts = (key for key, value in zip(change.keys, change.values, strict=True) if value is not None)
+            if any(not receipt_keys.is_receipt(key) and space_of_key(key) not in dropped for key in puts):
                 return at
     return len(entries)
 
@@ -60,6 +70,9 @@ class FullDisks:
         self._marked = context.links.marked
         # The time since which each full follower has been behind, by its group, its node and its match index.
         self._stuck_since: dict[tuple[int, int, int], float] = {}
+        # The time of the refusal in each group whose latest entries did not fit, and when the last refusal expires.
+        self._refused_at: dict[int, float] = {}
+        self.refuses_until = -inf
         # The highest index in each group for which this node has had no room.
         self._refused_index: dict[int, int] = {}
 
@@ -90,15 +103,23 @@ class FullDisks:
                 with suppress(ReadOnly):
                     groups[group_id].log.abandon_lagging_members()
 
-    def fitting_part(self, group_id: int, message: AppendEntries, receipt_keys: ReceiptKeys) -> AppendEntries:
+    def fitting_part(
+        self, group_id: int, message: AppendEntries, receipt_keys: ReceiptKeys, now: float
+    ) -> AppendEntries:
         """Return a leader's message up to the first entry for which this node has no room."""
         refused_index = self._refused_index.get(group_id, 0)
         # If a refused entry is sent again and is still not committed, the group cannot commit it without this node.
         is_awaited = message.commit <= message.previous_index < refused_index
         kind = WriteKind.URGENT if is_awaited else WriteKind.REPLICATED_DATA
-        count = fitting_count(self._context.engine, receipt_keys, message.entries, kind)
-        if count < len(message.entries) and not is_awaited:
-            self._refused_index[group_id] = max(refused_index, message.previous_index + len(message.entries))
+        # The entries of a dropped keyspace never become records, and their space is freed only after their commit.
+        dropped = self._context.topology.dropped_spaces if is_awaited and not self.reserve.refuses(kind) else ()
+        count = fitting_count(self._context.engine, receipt_keys, message.entries, kind, dropped)
+        self._refused_at.pop(group_id, None)
+        if count < len(message.entries):
+            self._refused_at[group_id] = now
+            if not is_awaited:
+                self._refused_index[group_id] = max(refused_index, message.previous_index + len(message.entries))
+        self.refuses_until = max(self._refused_at.values(), default=-inf) + _REFUSAL_SECONDS
         return message._replace(terms=message.terms[:count], entries=message.entries[:count])
 
     def applicable_count(self, entries: Sequence[bytes]) -> int:
