@@ -172,7 +172,7 @@ MUTANTS = [
     ),
     Mutant(
         "reused-name-keeps-prefix", "dropped data return under a reused name", reused_name_keeps_its_prefix,
-        by=("dropped",), theme=SWARM,
+        by=("dropped",), theme=SWARM, first_seed=4898,
     ),
     Mutant(
         "founding-replicas-lost", "nodes cannot restart after kvbus replicas", founding_replicas_are_forgotten,
