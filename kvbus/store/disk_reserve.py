@@ -112,12 +112,14 @@ class DiskReserve:
         is_low: Whether optional files must be deleted. The next flag implies this one.
         is_reached: Whether new data from clients is refused.
         is_exhausted: Whether the engine is read-only because a write found no space, as it does under a quota.
+        refuses_entries: Whether the latest Raft entries of a group did not fit. A large entry can be refused although
+            the reserve has not been reached.
     """
 
     def __init__(self) -> None:
         self.size_bytes = self.free_bytes = self.shortfall_bytes = 0
         self.flush_bytes = self.unapplied_bytes = self._admitted_bytes = 0
-        self.checks_writes = self.is_low = self.is_reached = self.is_exhausted = False
+        self.checks_writes = self.is_low = self.is_reached = self.is_exhausted = self.refuses_entries = False
 
     def update(self, free_bytes: int, stored_bytes: int) -> None:
         """Record a measurement of the free space and of the size of the engine's files."""
@@ -131,6 +133,11 @@ class DiskReserve:
     def is_full(self) -> bool:
         """Whether the node refuses new data for lack of space."""
         return self.is_reached or self.is_exhausted
+
+    @property
+    def reports_full(self) -> bool:
+        """Whether the node reports a full disk to its peers and in its statistics."""
+        return self.is_reached or self.is_exhausted or self.refuses_entries
 
     @property
     def room_bytes(self) -> int | None:

@@ -278,6 +278,6 @@ class EngineState:
             "synced_batches": self.synced_lsn - self.recovered_lsn,
             "last_sync_us": round(self._last_sync_s * 1e6),
             "failed_batches": self._failed_batches,
-            "read_only": int(self.read_only or self.reserve.is_full),
+            "read_only": int(self.read_only or self.reserve.reports_full),
             "disk_reserve_bytes": self.reserve.size_bytes,
         }

@@ -262,6 +262,7 @@ class Replicas:
         if self._archive is not None:
             self._archive.enforce_limits(self.store.key_ranges)
         self.leader_transfer.review(now, self.output)
+        self.full_disks.expire_refusals(now)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
         self.snapshots.report_shortfall()
@@ -380,7 +381,7 @@ class Replicas:
         if type(message) is AppendEntries:
             self._links.record_dependence(peer, now)
             if self.full_disks.reserve.checks_writes and message.entries:
-                message = self.full_disks.fitting_part(group_id, message, self.receipt_keys, now)
+                message = self.full_disks.fitting_part(group_id, message, self.receipt_keys, now, out)
                 if not message.entries:
                     return
             if not self._is_within_budget and group_id in self._apply_blocked:
@@ -448,7 +449,7 @@ class Replicas:
         """Send the groups' messages and snapshots, and request an fsync if anything was written."""
         output = self.output
         if output.messages:
-            self._outbox.send(output.messages, now < self.full_disks.refuses_until, out)
+            self._outbox.send(output.messages, out)
             output.messages.clear()
         if output.needs_snapshot:
             self.snapshots.send(output.needs_snapshot, now, out)

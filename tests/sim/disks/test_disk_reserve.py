@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvbus.cli.status.findings import findings
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError, ReadOnly
@@ -16,6 +17,7 @@ from kvbus.sim.world import World
 from kvbus_modes.ap.frames import NO_DIGEST, write_payload
 from tests.sim import full_disk_matrix
 from tests.sim.restarts import restart
+from tests.sim.surveys import survey_of
 
 DISK_BYTES = 1_300_000
 VALUE = Random(1).randbytes(10_000)
@@ -266,9 +268,21 @@ def cluster_with_an_entry_that_only_the_leader_can_store():
 
 def test_leader_refuses_new_data_while_its_followers_refuse_an_entry():
     world, client = cluster_with_an_entry_that_only_the_leader_can_store()
-    assert not full_nodes(world)
+    assert not any(process.engine.reserve.is_full for process in world.processes.values())
     with pytest.raises(ReadOnly, match="the disk is full on"):
         client.put(b"key", VALUE)
+
+
+def test_followers_are_reported_as_read_only_for_as_long_as_they_refuse_an_entry():
+    world, _ = cluster_with_an_entry_that_only_the_leader_can_store()
+    followers = [name for name, process in world.processes.items() if process.disk.size_bytes == DISK_BYTES]
+    world.timeline.run(20)
+    assert full_nodes(world) == followers
+    assert [each.message.split()[0] for each in findings(survey_of(world)) if "read-only" in each.message] == followers
+    assert sorted(name for _, name, event, _ in world.trace.events if event == "read_only") == followers
+    world.kill(*{*ALL} - {*followers})
+    world.timeline.run(8)
+    assert not any(world.processes[name].engine.stats()["read_only"] for name in followers)
 
 
 def test_drop_lets_the_followers_store_an_entry_that_they_have_refused():

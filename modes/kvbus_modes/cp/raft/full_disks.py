@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
-from math import inf
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import MAX_BACKOFF_SECONDS
@@ -17,6 +16,7 @@ from kvbus.consensus.messages import AppendEntries
 from kvbus.core.keyspace import space_of_key
 from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
+from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
@@ -70,9 +70,8 @@ class FullDisks:
         self._marked = context.links.marked
         # The time since which each full follower has been behind, by its group, its node and its match index.
         self._stuck_since: dict[tuple[int, int, int], float] = {}
-        # The time of the refusal in each group whose latest entries did not fit, and when the last refusal expires.
+        # The time of the refusal in each group whose latest entries did not fit.
         self._refused_at: dict[int, float] = {}
-        self.refuses_until = -inf
         # The highest index in each group for which this node has had no room.
         self._refused_index: dict[int, int] = {}
 
@@ -104,7 +103,7 @@ class FullDisks:
                     groups[group_id].log.abandon_lagging_members()
 
     def fitting_part(
-        self, group_id: int, message: AppendEntries, receipt_keys: ReceiptKeys, now: float
+        self, group_id: int, message: AppendEntries, receipt_keys: ReceiptKeys, now: float, out: Effects
     ) -> AppendEntries:
         """Return a leader's message up to the first entry for which this node has no room."""
         refused_index = self._refused_index.get(group_id, 0)
@@ -117,10 +116,18 @@ class FullDisks:
         self._refused_at.pop(group_id, None)
         if count < len(message.entries):
             self._refused_at[group_id] = now
+            if not self.reserve.reports_full:
+                out.trace("read_only", reason=f"the disk has no room for a Raft entry: {FULL_DISK_ADVICE}")
             if not is_awaited:
                 self._refused_index[group_id] = max(refused_index, message.previous_index + len(message.entries))
-        self.refuses_until = max(self._refused_at.values(), default=-inf) + _REFUSAL_SECONDS
+        self.reserve.refuses_entries = bool(self._refused_at)
         return message._replace(terms=message.terms[:count], entries=message.entries[:count])
+
+    def expire_refusals(self, now: float) -> None:
+        """Forget the refused entries that no leader has sent again."""
+        if self._refused_at:
+            self._refused_at = {group: at for group, at in self._refused_at.items() if now < at + _REFUSAL_SECONDS}
+            self.reserve.refuses_entries = bool(self._refused_at)
 
     def applicable_count(self, entries: Sequence[bytes]) -> int:
         """Return how many committed entries can be applied now. A touch is small in the log, but large when applied."""

@@ -30,12 +30,12 @@ class Outbox:
         # The frames that wait for an fsync, each with the LSN that must be durable and its receiver.
         self.waiting: deque[tuple[Lsn, NodeIndex, bytes]] = deque()
 
-    def send(self, messages: Sequence[Outgoing], refuses_entries: bool, out: Effects) -> None:
-        """Send the messages of one step. A node that refuses entries for lack of space reports a full disk."""
+    def send(self, messages: Sequence[Outgoing], out: Effects) -> None:
+        """Send the messages of one step."""
         heartbeats: list[Outgoing] = []
         packed: Message | None = None
         frame = b""
-        is_full = refuses_entries or self._reserve.is_full
+        is_full = self._reserve.reports_full
         for group_id, peer, message, after_lsn in messages:
             # All up-to-date followers receive the same message, so it is encoded only once.
             if message is not packed:
