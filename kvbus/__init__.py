@@ -63,7 +63,7 @@ if TYPE_CHECKING:
         WrongType,
     )
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AsyncClient",
