@@ -14,6 +14,8 @@ from kvbus.client.failures import InvalidValue
 
 Part = str | int | UUID
 Key = str | tuple[Part, ...]
+RESULT_PREFIX = b"\0kvbus-result/"
+"""``transact`` stores its results under this prefix, in the application's keyspace."""
 
 _TERMINATOR = "#"
 _EMPTY, _NEGATIVE, _INTEGER, _UUID = "%", "%D", "%d", "%u"
@@ -21,6 +23,7 @@ _DIGITS = 20
 _LIMIT: int = 10**_DIGITS
 _ESCAPES = {code: f"%{code:02X}" for code in range(ord("%") + 1)} | {code: f"|{code:02X}" for code in b"{|}"}
 _ESCAPED = re.compile("[%|]([0-9A-F]{2})")
+_TYPED_PART = re.compile(f"{_NEGATIVE}[0-9]{{{_DIGITS}}}$|{_INTEGER}|{_UUID}")
 
 
 class KeyFormat:
@@ -64,6 +67,31 @@ class KeyFormat:
         except ValueError:
             pass
         raise InvalidValue(stored, "no collection writes such a key; delete it, or give the collection its own prefix")
+
+
+def is_internal(stored: bytes, prefix: bytes) -> bool:
+    """Return whether a listing of ``prefix`` omits this key of kvbus's own. Any matching prefix asks for the key."""
+    return not prefix and stored.startswith(RESULT_PREFIX)
+
+
+def split_key(stored: bytes) -> tuple[str, Key] | None:
+    """Return a prefix and a key that a collection would store as ``stored``, or None if the guess does not fit.
+
+    Only the application knows where its prefix ends. The guess is that it ends before a hash tag, an integer or a UUID,
+    or else after the last slash or colon. A wrong guess only moves text between the prefix and the first part.
+    """
+    head = stored.decode(errors="replace").partition(_TERMINATOR)[0]
+    hash_tag = head.endswith("}")
+    if hash_tag:
+        prefix = head.partition("{")[0]
+    elif typed := _TYPED_PART.search(head):
+        prefix = head[: typed.start()]
+    else:
+        prefix = head[: head.rfind("/") + 1 or head.rfind(":") + 1]
+    try:
+        return prefix, KeyFormat(prefix, hash_tag=hash_tag).decode(stored)
+    except InvalidValue:
+        return None
 
 
 def _encode_part(part: object) -> str:

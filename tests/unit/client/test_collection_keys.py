@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvbus import InvalidValue
-from kvbus.client.collection.keys import KeyFormat
+from kvbus.client.collection.keys import KeyFormat, is_internal, split_key
 from kvbus.core.placement.tags import prefix_tag, tag_of
 
 TEXTS = st.text("\0 !#$%&/07BDadu{|}~é\U0001f600", max_size=4) | st.text(max_size=4)
@@ -67,3 +67,40 @@ def test_a_key_of_another_program_is_named(stored):
     with pytest.raises(InvalidValue) as error:
         PLAIN.decode(b"device/" + stored)
     assert error.value.key == b"device/" + stored
+
+
+@given(st.sampled_from(["", "device/", "app/v1/device/", "my app/"]), st.booleans(), TUPLES | TEXTS)
+def test_a_key_splits_without_its_collection(prefix, hash_tag, key):
+    stored = KeyFormat(prefix, hash_tag=hash_tag).encode(key)
+    first = key if isinstance(key, str) else key[0]
+    if hash_tag or not isinstance(first, str) or not {"/", ":"} & set(first):
+        assert split_key(stored) == (prefix, key)
+
+
+@given(st.lists(st.sampled_from([*b"a / : # { } % %20 %d %d00000000000000000007 |7B \xff".split()])).map(b"".join))
+def test_a_split_key_encodes_to_the_same_bytes(stored):
+    if split := split_key(stored):
+        prefix, key = split
+        assert stored in [KeyFormat(prefix, hash_tag=tag and "{" not in prefix).encode(key) for tag in (False, True)]
+
+
+@pytest.mark.parametrize(
+    ("stored", "split"),
+    [
+        (b"user:ann#", ("user:", ("ann",))),
+        (b"log/05:30#", ("log/", ("05:30",))),
+        (b"n%d00000000000000000007#", ("n", (7,))),
+        (b"{acme}/a%20b#", ("{acme}/", ("a b",))),
+        (b"page#top", None),
+        (b"50%", None),
+        (b"\xff/a#", None),
+    ],
+)
+def test_the_end_of_the_prefix_is_guessed(stored, split):
+    assert split_key(stored) == split
+
+
+def test_a_stored_result_is_internal_unless_a_prefix_asks_for_it():
+    assert is_internal(b"\0kvbus-result/{a}/1", b"")
+    assert not is_internal(b"\0kvbus-result/{a}/1", b"\0")
+    assert not is_internal(b"\0mine", b"")
