@@ -3,6 +3,9 @@
 A cluster accepts far more sessions for a minute than it can collect, so separate trials would take minutes each. The
 search instead raises the rate of one continuous load until the cluster is strained, and then lowers it to the rate at
 which expired sessions are collected. S counts the sessions per second that were both stored and collected.
+
+The search overloads the cluster on purpose. Its p99 latency can exceed the deadline, because it includes the wait for a
+lock and calls that send several requests.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A closed loop first measures the capacity of each system. An open loop then offers multiples of that capacity. Goodput
 counts the writes that succeed within their deadline.
+
+The capacity is a peak rate with 1,536 new keys in flight on an empty cluster. A goodput above it means that it was
+underestimated. etcd receives each batch as one transaction. With one key per request, etcd's generator falls behind, so
+its last points do not measure etcd alone.
 """
 
 from __future__ import annotations

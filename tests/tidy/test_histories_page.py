@@ -25,7 +25,7 @@ _ENVIRONMENT = {**os.environ, "PYTHONPATH": _PATH}
 
 
 def test_each_example_file_has_a_command() -> None:
-    assert list(_FILES) == [command.split()[1] for _, command, _ in _RUNS] == ["stale.jsonl", "lost.jsonl"]
+    assert list(_FILES) == [command.split()[1] for _, command, _ in _RUNS] == ["stale.jsonl"]
 
 
 @pytest.mark.parametrize(("code", "command", "printed"), _RUNS, ids=_FILES)

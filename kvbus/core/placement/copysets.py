@@ -13,7 +13,10 @@ centre with its own replication factor N is placed separately, in six steps:
 6. The changed partitions swap their replica sets until no swap saves a move.
 
 Rules 1, 2 and 5 of :mod:`kvbus.core.placement.table` hold. Unlike there, a join or a leave may also move replicas
-between the other nodes. Epoch 1 is computed and not stored, so the result without a previous table must never change.
+between the other nodes. A whole machine moves up to twice the minimum. A single node moves about twice the minimum on
+average and at most three times, or 4.5 times with two or four racks and over 15 nodes.
+
+Epoch 1 is computed and not stored, so the result without a previous table must never change.
 
 Source: Cidon et al., "Copysets: Reducing the Frequency of Data Loss in Cloud Storage", 2013 (scatter width N - 1).
 """

@@ -47,7 +47,8 @@ class ApplicationClocks:
     """The process's clocks during the simulated tests of one session. A time that a test sets itself takes precedence.
 
     The clocks advance with the cluster that they follow. They also advance by the waits that do not run the simulator,
-    because a loop with a deadline would otherwise never end.
+    because a loop with a deadline would otherwise never end. The monotonic clocks never go back, so a test keeps the
+    lead that earlier tests have gained. With a shared cluster, so does the date.
 
     Args:
         starts: The starts of the tests that are repeated. The clocks show the next one between the tests too, so that
