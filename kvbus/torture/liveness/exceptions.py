@@ -1,6 +1,6 @@
 """The exceptions to the promise of availability, which a liveness run recognises by the state of the cluster.
 
-docs/operations/recovery.md states the same exceptions under "What keeps working".
+This module has their exact conditions. docs/operations/recovery.md, "What keeps working", states their effects.
 """
 
 from __future__ import annotations
@@ -192,10 +192,14 @@ class Exceptions:
         is_prompt = attempt.end - attempt.start < _REMOTE_GROUP_SECONDS * len(set(topology.raft_group_of))
         return attempt.op == "scan" and not attempt.error and has_remote_groups and is_prompt
 
-    # The operator's page also names the following rare cases.
+    # The following cases are rare.
 
     def _restarted_behind_broken_link(self, name: str, reason: str) -> bool:
-        """Return whether a member has restarted, and waits for a link of the victim that stays broken."""
+        """Return whether a member has restarted, and waits for a link of the victim that stays broken.
+
+        The member stays unready while the victim cannot connect to it. In a cluster with a witness, it also stays
+        unready while it has no link to a victim that is a Raft leader.
+        """
         if reason == "not_reached":
             # The victim may also hang after it has accepted a connection, and before it has opened its own.
             return self._how == "no_outbound" or self._world.processes[name].ended_at < self.blocked_at < inf
@@ -208,7 +212,10 @@ class Exceptions:
         )
 
     def has_unnoticed_delay(self) -> bool:
-        """Return whether the victim's delay passes for distance, because its data centre has no other member."""
+        """Return whether the victim's delay passes for distance, because its data centre has no other member.
+
+        Only a delay below 0.5 s can do so. Requests are then slower, and backups need ``--each-group``.
+        """
         world, victim = self._world, self._world.processes.get(self._victim)
         if victim is None or self._how not in ("mild_delay", "slow_link"):
             return False
