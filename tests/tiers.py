@@ -5,7 +5,7 @@ the first two tiers, and should finish within fifteen minutes.
 """
 
 TIERS = ("quick", "data", "nightly")
-_QUICK_FOLDERS = ("unit/", "conformance/", "tidy/")
+_QUICK_FOLDERS = ("unit/", "conformance/", "scripts/", "tidy/")
 # These files of the quick folders take several seconds each.
 _HEAVY = (
     "tidy/test_example_types.py",

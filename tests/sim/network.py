@@ -15,7 +15,7 @@ Way = tuple[int, int]
 
 
 class Network:
-    """A network that delivers peer messages with a delay of 0.2 to 3 ms.
+    """A network that delivers peer messages with a random delay in the range ``delay_seconds``.
 
     ``loss`` is the probability that a message is dropped. A way is a pair of sender and receiver. The ways in ``cut``
     drop all messages while the link stays up, and ``slow`` adds seconds of delay to a way. ``tap`` is called for every
@@ -24,6 +24,7 @@ class Network:
 
     def __init__(self, timeline: Timeline, rng: Random, deliver: Deliver) -> None:
         self.loss = 0.0
+        self.delay_seconds = (0.0002, 0.003)
         self.cut: dict[Way, None] = {}
         self.slow: dict[Way, float] = {}
         self.tap: Callable[[Way, list[bytes]], object] = lambda way, frames: None
@@ -62,7 +63,7 @@ class Network:
         link = self._links.get(way)
         if link is None or way in self.cut or self._rng.random() < self.loss:
             return
-        delay = self._rng.uniform(0.0002, 0.003) + self.slow.get(way, 0.0)
+        delay = self._rng.uniform(*self.delay_seconds) + self.slow.get(way, 0.0)
         self._latest[way] = max(self._timeline.now + delay, self._latest.get(way, 0.0))
         take = partial(self._deliver, way[1], fill)
         self._timeline.at(self._latest[way], lambda: take() if self._links[way] is link else None)

@@ -1,50 +1,13 @@
-"""AP versions on complete nodes: the classic vector clock example, siblings, tokens, deletes and expiry."""
+"""AP versions on complete nodes: siblings, tokens, deletes and expiry."""
 
 from __future__ import annotations
 
 from kvbus_modes.ap import MODE
 from tests.sim.bench import Bench, Reply
 
-SX, SY, SZ = 0, 1, 2
-
 
 def clock(world: Bench, reply: Reply) -> dict[int, int]:
     return MODE.clock(reply["ctx"])
-
-
-def test_classic_scenario_d1_to_d5() -> None:
-    world = Bench(3)
-    d1 = world.ask(SX, "put", key=b"k", value=b"D1")
-    assert clock(world, d1) == {SX: 1}
-    d2 = world.ask(SX, "put", key=b"k", value=b"D2", ctx=d1["ctx"])
-    assert clock(world, d2) == {SX: 2}
-    world.time.run(1)
-    d3 = world.ask(SY, "put", key=b"k", value=b"D3", ctx=d2["ctx"])
-    assert clock(world, d3) == {SX: 2, SY: 1}
-    d4 = world.ask(SZ, "put", key=b"k", value=b"D4", ctx=d2["ctx"])
-    assert clock(world, d4) == {SX: 2, SZ: 1}
-    both = world.ask(SY, "get", key=b"k", r=3)
-    assert sorted(both["values"]) == [b"D3", b"D4"]
-    assert clock(world, both) == {SX: 2, SY: 1, SZ: 1}
-    d5 = world.ask(SX, "put", key=b"k", value=b"D5", ctx=both["ctx"])
-    assert clock(world, d5) == {SX: 3, SY: 1, SZ: 1}
-    for node in range(3):
-        assert world.ask(node, "get", key=b"k", r=3)["values"] == [b"D5"]
-
-
-def test_two_blind_puts_are_siblings() -> None:
-    world = Bench(3)
-    world.ask(0, "put", key=b"k", value=b"a", ctx=b"")
-    world.ask(1, "put", key=b"k", value=b"b", ctx=b"")
-    assert sorted(world.ask(2, "get", key=b"k", r=3)["values"]) == [b"a", b"b"]
-
-
-def test_overwrite_with_a_put_token_keeps_versions_the_client_never_saw() -> None:
-    world = Bench(3)
-    world.ask(0, "put", key=b"k", value=b"first")
-    second = world.ask(0, "put", key=b"k", value=b"second", ctx=b"")
-    world.ask(0, "put", key=b"k", value=b"third", ctx=second["ctx"])
-    assert sorted(world.ask(0, "get", key=b"k", r=3)["values"]) == [b"first", b"third"]
 
 
 def test_two_blind_puts_of_one_tick_are_siblings() -> None:
@@ -55,18 +18,6 @@ def test_two_blind_puts_of_one_tick_are_siblings() -> None:
     assert [clock(world, world.replies[number]) for number in ids] == [{0: 1}, {0: 1}]
     for node in range(3):
         assert sorted(world.ask(node, "get", key=b"k", r=1)["values"]) == [b"a", b"b"]
-
-
-def test_delete_with_a_token_removes_only_seen_versions_and_keeps_the_context() -> None:
-    world = Bench(3)
-    seen = world.ask(0, "put", key=b"k", value=b"seen")
-    world.ask(1, "put", key=b"k", value=b"unseen", ctx=b"")
-    world.ask(2, "delete", key=b"k", ctx=seen["ctx"])
-    found = world.ask(0, "get", key=b"k", r=3)
-    assert found["values"] == [b"unseen"]
-    world.ask(2, "delete", key=b"k", ctx=found["ctx"])
-    found = world.ask(0, "get", key=b"k", r=3)
-    assert (found["values"], clock(world, found)) == ([], {0: 1, 1: 1, 2: 2})
 
 
 def test_delete_with_an_empty_token_removes_nothing() -> None:

@@ -5,34 +5,8 @@ import pytest
 from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID
 from kvbus.client.machine.node_selection import LinkState, NodeLinks, Reason
 from kvbus.client.machine.state_machine import ClientMachine
-from kvbus.core.probation import FIRST_SECONDS
 from kvbus.wire.cbor import dumps
-from tests.machine_steps import A, B, C, body, direct, greeted, put, sent, up
-
-
-def receiver(machine, key, now=0.0):
-    (send,) = sent(machine, put(key), now=now)
-    return send.address
-
-
-def reconnect(machine, address, now=0.0):
-    machine.link_changed(address, LinkState.DOWN, now)
-    up(machine, address)
-
-
-def test_client_returns_to_a_lost_node_after_a_time_that_doubles():
-    machine = direct(A, B)
-    reconnect(machine, A)
-    reconnect(machine, A)
-    assert [receiver(machine, b"%d" % now, now) for now in (0, 2 * FIRST_SECONDS - 1, 2 * FIRST_SECONDS)] == [B, B, A]
-
-
-def test_probation_counts_against_at_most_half_of_the_nodes():
-    machine = direct(A, B)
-    reconnect(machine, A)
-    reconnect(machine, B, 1.0)
-    assert receiver(machine, b"k") == A
-    assert machine.links.is_usable(A, 0.0)
+from tests.machine_steps import A, B, C, body, greeted, put, sent
 
 
 def test_node_that_has_failed_last_is_avoided_if_all_nodes_are_on_probation():

@@ -112,17 +112,6 @@ def test_malformed_late_and_unmatched_replies_are_ignored() -> None:
     assert machine.unmatched_replies == 4
 
 
-def test_a_read_in_flight_on_a_lost_connection_goes_to_another_replica() -> None:
-    machine = introduced()
-    operation = get(b"k")
-    (send,) = sent(machine, operation)
-    machine.link_changed(send.address, LinkState.DOWN, 1.0)
-    again = next(other for other in machine.flush(1.0) if body(other)["op"] == "get")
-    assert again.address != send.address
-    answer(machine, again, values=[b"v"])
-    assert operation.outcome == GetReply([b"v"], None)
-
-
 def test_a_write_in_flight_on_a_lost_connection_has_an_unknown_outcome() -> None:
     machine = introduced()
     operation = put(b"k")

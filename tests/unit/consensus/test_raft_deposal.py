@@ -23,14 +23,6 @@ def grants(replica, peer, request):
     return response.is_granted
 
 
-def test_challenger_keeps_following_until_a_majority_agrees():
-    replica = follower({LEADER: 1})
-    assert (OTHER, CHALLENGE) in replica.wait(0.1)
-    assert (replica.group.role, replica.group.leader, replica.group.log.term) == (Role.FOLLOWER, LEADER, 1)
-    replica.hear(OTHER, VoteResponse(2, True, True))
-    assert (OTHER, RequestVote(2, 1, 1, is_leader_transfer=True)) in replica.commit()
-
-
 @pytest.mark.parametrize(
     ("ranks", "agrees"),
     [({}, False), ({LEADER: 1}, True), ({LEADER: 1, OTHER: 1}, False), ({LEADER: 2, OTHER: 1}, True)],

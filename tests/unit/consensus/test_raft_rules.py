@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from kvbus.consensus import log as log_module
-from kvbus.consensus.group import Role
 from kvbus.consensus.messages import (
     AppendEntries,
     AppendResponse,
@@ -142,17 +141,6 @@ def test_a_leader_without_a_majority_steps_down() -> None:
 # ── the log ──
 
 
-def test_append_is_accepted_only_if_the_previous_entry_matches() -> None:
-    """5.3, "Log matching": the consistency check, and the back-off that skips what cannot match."""
-    replica = Replica(log=(1, 1, 2, 2))
-    replica.hear(1, AppendEntries(5, 6, 4, (5,), (b"x",), 0))
-    assert only(replica.commit()) == AppendResponse(5, 6, False, 4, 2)
-    assert only(replica.hear(1, AppendEntries(5, 4, 4, (5,), (b"x",), 0))) == AppendResponse(5, 4, False, 3, 2)
-    assert replica.hear(1, AppendEntries(5, 2, 1, (3, 5), (b"3", b"x"), 0)) == []
-    assert only(replica.commit()) == AppendResponse(5, 4, True)
-    assert replica.group.log.entries(1, 4) == [b"1", b"1", b"3", b"x"]
-
-
 def test_stale_append_does_not_truncate_the_log() -> None:
     """5.3: only "if an existing entry conflicts with a new one" is it deleted, and all that follow it."""
     replica = Replica()
@@ -179,7 +167,8 @@ def test_leaders_own_entry_counts_once_it_is_durable() -> None:
     """Thesis 10.2.1, "Writing to the leader's disk in parallel"."""
     replica = Replica()
     term = replica.leader_state()
-    assert {each.entries for _, each in replica.propose(b"x") if isinstance(each, AppendEntries)} <= {(b"x",)}
+    replica.hear(1, AppendResponse(term, 1, True))
+    assert only(replica.propose(b"x")).entries == (b"x",)
     replica.hear(1, AppendResponse(term, 2, True))
     assert replica.group.applicable_index == 1
     replica.commit()
@@ -220,20 +209,6 @@ def rounds(sent: Sent) -> set[int]:
     return {each.round for _, each in sent if isinstance(each, Heartbeat)}
 
 
-def test_a_read_waits_for_a_round_that_began_after_it() -> None:
-    """Thesis 6.4, "Processing read-only queries more efficiently" (ReadIndex); etcd #20418: late answers."""
-    replica, term = leader_with_commit()
-    (earlier,) = rounds(replica.wait(0.1))
-    replica.group.request_read_index("r")
-    assert replica.hear(1, HeartbeatResponse(term, earlier)) == []
-    assert replica.out.ready_reads == []
-    (later,) = rounds(replica.wait(0.0))
-    replica.hear(2, HeartbeatResponse(term, earlier))
-    assert replica.out.ready_reads == []
-    replica.hear(2, HeartbeatResponse(term, later))
-    assert replica.out.ready_reads == ["r"]
-
-
 def test_no_read_is_confirmed_before_an_entry_of_the_leaders_term_is_committed() -> None:
     """Thesis 6.4, step 1; etcd #7331."""
     replica = Replica()
@@ -248,13 +223,6 @@ def test_no_read_is_confirmed_before_an_entry_of_the_leaders_term_is_committed()
     replica.engine.raft_log.apply(GROUP, 1, [], [])
     replica.group.release_reads(replica.out)
     assert replica.out.ready_reads == ["r"]
-
-
-def test_deposed_leader_returns_its_pending_reads() -> None:
-    replica, term = leader_with_commit()
-    replica.group.request_read_index("r")
-    replica.hear(2, Heartbeat(term + 1, 1, 0, 0))
-    assert (replica.out.ready_reads, replica.out.dropped_reads) == ([], ["r"])
 
 
 # ── leader transfer ──
@@ -364,22 +332,6 @@ def test_candidate_that_discards_its_data_abandons_the_election(is_pre_vote):
         replica.commit()
     assert replica.group.leader_state is None
     assert replica.group.log.last_index == 3
-
-
-def test_election_passes_through_every_role():
-    replica = Replica(log=(1, 1, 1))
-    group, term = replica.group, replica.group.log.term + 1
-    assert group.role is Role.FOLLOWER
-    replica.wait(3.0)
-    assert group.role is Role.PRE_CANDIDATE
-    replica.hear(1, VoteResponse(term, True, True))
-    replica.commit()
-    assert group.role is Role.CANDIDATE
-    replica.hear(1, VoteResponse(term, True, False))
-    assert group.role is Role.LEADER
-    group.check_invariants()
-    replica.hear(2, Heartbeat(term + 1, 1, 0, 0))
-    assert group.role is Role.FOLLOWER
 
 
 def test_log_refuses_an_older_term_and_a_second_vote():

@@ -1,0 +1,30 @@
+"""Each script gives its recorded output, and an injected bug changes that output."""
+
+import re
+
+import pytest
+
+from kvbus.consensus.leader import LeaderState
+from kvbus.core.probation import Probation
+from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
+from tests.scripts.runner import FOLDER, SCRIPTS, run
+
+BUGS = {
+    "raft/stale_leader.txt": (LeaderState, "_confirmed_round", lambda leader: leader.round),
+    "ap/tombstones.txt": (TombstoneCollector, "_others", lambda collector: []),
+    "client/probation.txt": (Probation, "record_failure", lambda probation, now: None),
+}
+"""For one script of each folder, a class, one of its methods, and a faulty replacement for that method."""
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.relative_to(FOLDER).as_posix())
+def test_script_gives_its_recorded_output(script):
+    recorded = script.read_text(encoding="utf-8")
+    assert re.match(r"# .+\.\n", recorded), "The first line must state the fact that the script shows."
+    assert run(script) == recorded, f"If the change is intended, run: python -m tests.scripts {script}"
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_injected_bug_changes_the_output(name, monkeypatch):
+    monkeypatch.setattr(*BUGS[name])
+    assert run(FOLDER / name) != (FOLDER / name).read_text(encoding="utf-8")
