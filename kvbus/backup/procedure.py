@@ -1,7 +1,7 @@
 """The backup procedure, which takes snapshots on the nodes and downloads them. Source: ADMIN_PROTOCOL.md, "Backups".
 
-A *pin* is a snapshot that a node keeps until the backup releases it. A *page* is a batch of keys from one partition of
-a pin. A *survey* asks all members which keyspaces exist and which partitions they can export.
+A *page* is a batch of keys from one partition of a pin (see :mod:`kvbus.ports.export`). A *survey* asks all members
+which keyspaces exist and which partitions they can export.
 
 All keyspaces that use Raft groups are pinned together, so a failure restarts the backup of all these keyspaces. Every
 other keyspace is backed up separately, and a failure restarts only its unfinished partitions.

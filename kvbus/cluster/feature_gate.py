@@ -1,6 +1,6 @@
 """The feature gate, which rejects operations and keyspace settings that another member does not support.
 
-Each peer lists its features in its *hello*, the message with which it begins the handshake on a peer link.
+Each peer lists its features in its hello.
 """
 
 from __future__ import annotations

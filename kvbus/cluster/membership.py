@@ -8,8 +8,6 @@ interruption. The node proposes these changes itself:
 - It finishes the moves for which it has all data.
 - It completes the adoption of a restored cluster, once it has met all members.
 - It leaves the cluster when it is being decommissioned and holds no more data.
-
-A document's version number is its *epoch*. A *tick* is the input of one step of the node.
 """
 
 from __future__ import annotations

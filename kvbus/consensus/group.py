@@ -27,8 +27,6 @@ The replica follows these rules:
   leader appends an entry. The learner becomes a voter when it has that entry, and a quorum has acknowledged either
   the entry or a later heartbeat.
 
-An LSN (log sequence number) is a position in the node's commit log, which all groups share.
-
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (2014); Ongaro's thesis for PreVote,
 CheckQuorum and ReadIndex.
 """

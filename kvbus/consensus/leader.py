@@ -1,7 +1,7 @@
 """The volatile state of a Raft leader: each follower's replication progress and the pending ReadIndex reads.
 
-A *learner* is a replica that may have lost votes or entries (see :mod:`.quorum`). It identifies itself by a *learner
-id*, which increases each time that the replica loses its state.
+A learner (see :mod:`.quorum`) identifies itself by a *learner id*, which increases each time that the replica loses its
+state.
 """
 
 from __future__ import annotations

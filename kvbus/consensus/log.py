@@ -1,7 +1,7 @@
 """The Raft log and hard state of one group, stored in the node's shared commit log.
 
-The hard state is the current term and vote. An LSN (log sequence number) is a position in the commit log. A *takeover*
-is the last phase of rebalancing, in which this node's copy of a replica replaces the replica on another node.
+The hard state is the current term and vote. A *takeover* is the last phase of rebalancing, in which this node's copy of
+a replica replaces the replica on another node.
 """
 
 from __future__ import annotations

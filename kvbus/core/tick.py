@@ -1,4 +1,8 @@
-"""The input (``Tick``) and the output (``Effects``) of one iteration of a node's event loop."""
+"""The input and the output of one *step*, which is one iteration of a node's event loop.
+
+A *tick* is the input: the time and everything that has arrived. The *effects* are the actions that the caller performs
+after the step, like ``Ready`` in etcd's Raft library.
+"""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ Epoch = NewType("Epoch", int)
 """The topology document's version, from 1."""
 
 Lsn = NewType("Lsn", int)
-"""A log sequence number. The engine's commit log numbers its batches from 1, and 0 means no batch."""
+"""A log sequence number. The engine's commit log numbers its batches of writes from 1, and 0 means no batch."""
 
 BatchId = NewType("BatchId", int)
 """The id of a batch in flight at its coordinator. A node never reuses an id, even after a restart."""

@@ -1,7 +1,6 @@
 """The metadata in a data directory: the node's identity (``node.json``) and the topology (``topology.json``).
 
-:mod:`kvbus.node.identity` explains the *incarnation*, which increases at every start, and the *epoch lease*, which lets
-a node continue its version numbers after a clean shutdown. A *voter id* identifies the node's Paxos state.
+:mod:`kvbus.node.identity` explains the incarnation and the epoch lease. A *voter id* identifies the node's Paxos state.
 """
 
 from __future__ import annotations

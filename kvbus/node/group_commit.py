@@ -1,8 +1,8 @@
 """Group commit, which lets many writes share one fsync. The runtime and the simulator both use this module.
 
-A node runs in *steps*, each of which processes one batch of input, called a *tick*. At most one fsync of the commit log
-is in flight. The node keeps running steps meanwhile, and the writes of those steps share the next fsync. If the engine
-or one of the modes does not support background fsyncs, each commit blocks the node instead.
+At most one fsync of the commit log is in flight. The node keeps running steps meanwhile, and the writes of those steps
+share the next fsync. If the engine or one of the modes does not support background fsyncs, each commit blocks the node
+instead.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The node as a pure state machine that turns ticks into effects. It reads no clock and owns no socket.
 
-A *tick* is the input of one step: the time and everything that has arrived. *Effects* are the actions that the caller
-performs after the step, like ``Ready`` in etcd's Raft library. A *mode* is the plug-in that serves AP or CP keyspaces.
+A *mode* is the plug-in that serves AP or CP keyspaces.
 
 A step passes its tick through these stages:
 

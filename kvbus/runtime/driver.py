@@ -1,8 +1,7 @@
 """The event loop of a node: drain the sockets, step the state machine, perform its effects, commit, step again.
 
-A *tick* is the input of one step: the current time and everything that was received in one iteration. The *effects* are
-the step's output, such as replies and messages to peers. The fsync of the commit log runs in a thread. The node keeps
-stepping meanwhile, and all writes of those steps share the next append and fsync.
+The fsync of the commit log runs in a thread. The node keeps stepping meanwhile, and all writes of those steps share the
+next append and fsync.
 
 The file descriptors are edge-triggered, so after a wake-up the driver processes ticks until no input is left. One such
 series of ticks is a *turn*.

@@ -9,9 +9,8 @@ paused      ``resume``, ``kill``             As after SIGSTOP, input is buffered
 stopping    the last reply, or 5 s           Drains requests, then closes the engine and saves the epoch lease.
 ==========  ===============================  ==================================================================
 
-A *tick* holds the time and the input for one step of the node. A *commit* writes and fsyncs the commit log. As in a
-real node, the fsync normally runs in the background (see :mod:`kvbus.node.group_commit`). The *epoch lease* is version
-numbering state that a clean shutdown saves for the next start (see :mod:`kvbus.node.identity`).
+A *commit* writes and fsyncs the commit log. As in a real node, the fsync normally runs in the background (see
+:mod:`kvbus.node.group_commit`).
 """
 
 from __future__ import annotations

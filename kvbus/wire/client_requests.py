@@ -1,8 +1,5 @@
 """Parses client requests, checks their limits, and batches them into columns by kind, keyspace and options.
 
-*Columns* are a batch of operations stored as parallel lists (``RequestColumns``). A *tick* is the input of one step of
-the node. A *call* is one request frame together with its results.
-
 Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 """
 

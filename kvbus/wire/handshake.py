@@ -1,7 +1,6 @@
 """The peer handshake, which checks a hello before a link is opened. Source: PEER_PROTOCOL.md, "Handshake".
 
-A *hello* is the first message on a link. It carries the sender's *incarnation*, a number that increases at every start,
-and the id of the sender's data directory.
+A *hello* is the first message on a link. It carries the sender's incarnation and the id of the sender's data directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The base class of all engines, which exposes their LSNs, read-only state and Raft logs.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
-"""
+"""The base class of all engines, which exposes their LSNs, read-only state and Raft logs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The engine that keeps all data in memory, with a commit log on disk.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
-"""
+"""The engine that keeps all data in memory, with a commit log on disk."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ later, when the caller may already have made further calls:
   their keys, the deferred operations on that key are submitted first.
 
 A transaction that waits for a turn on one key is queued on all its keys, so later operations on these keys wait too. A
-*key id* is a keyspace and a key. A *frame* is one request message, which may carry many operations.
+*key id* is a keyspace and a key.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ iteration. It creates one future and no task for a single-key request. It avoids
 and a future per message and so costs a third of the throughput.
 
 ZeroMQ's descriptors are edge-triggered. The client therefore reads all waiting replies at every wake-up, and checks for
-replies again after every send. When enough operations are queued to fill a request message (a *frame*), the client
-sends it at once, so that the nodes can work while the caller issues more operations.
+replies again after every send. When enough operations are queued to fill a frame, the client sends it at once, so that
+the nodes can work while the caller issues more operations.
 """
 
 from __future__ import annotations

@@ -11,8 +11,7 @@ In an AP keyspace, a read can return an older state than the watch has delivered
 are unreachable. The watch ignores that state. It goes back to the older state only if a read of all replicas confirms
 it, because the newer state has then been lost.
 
-A node's *change log* lists its recently written keys, and a *position* is a bookmark in that log. A *context*
-identifies the versions of a key in an AP keyspace.
+A node's *change log* lists its recently written keys, and a *position* is a bookmark in that log.
 
 :mod:`kvbus.client.machine.watches` runs this logic over the client's connections.
 """

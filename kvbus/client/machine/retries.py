@@ -22,7 +22,7 @@ _TO_CONNECT_SECONDS = 0.2
 
 
 class RetryPolicy:
-    """Decides whether to retry an operation that failed without any effect (a *definite* error).
+    """Decides whether to retry an operation that has failed with a definite error.
 
     ``is_direct`` is true if the client sends all requests to a single node.
     """

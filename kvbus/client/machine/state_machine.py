@@ -18,8 +18,7 @@ The life cycle of an operation::
 The I/O layer calls :meth:`ClientMachine.flush` after every loop iteration in which something happened, and whenever
 ``submit`` returns True. It sends the frames that ``flush`` returns.
 
-A *frame* is one request message, which may carry a batch of operations. A *flush* turns the queued operations into
-frames, and a *sweep* fails the operations whose deadline has passed. A *seed* is an address that the caller supplied.
+A *flush* turns the queued operations into frames, and a *sweep* fails the operations whose deadline has passed.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Source: PROTOCOL.md, "Request ordering".
 
 A transaction waits as a unit. It joins the queues of all its keys at once, keeps each key that becomes free, and starts
 when it has all of them. Every queue is in order of arrival, so transactions cannot deadlock.
-
-A *call* is one request frame from a client. It holds a single operation or a batch.
 """
 
 from __future__ import annotations

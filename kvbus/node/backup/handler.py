@@ -1,8 +1,7 @@
 """Serves the requests of ``kvbus backup``. Source: ADMIN_PROTOCOL.md, "Backups".
 
-A *pin* is a snapshot of the storage engine that stays open while the backup reads it page by page. Before the snapshot
-is taken, the keyspace's mode *prepares* the pin by bringing the local replicas up to date. Each page is read in short
-*slices*, so that clients are served in between.
+Before a pin (see :mod:`kvbus.ports.export`) is taken, the keyspace's mode *prepares* it by bringing the local replicas
+up to date. Each page is read in short *slices*, so that clients are served in between.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The client port: the socket on which a node receives client requests and sends replies.
 
-The node processes requests in batches. A *tick* is one such batch, the input of one step of the node. The request queue
-(:mod:`kvbus.node.flow_control.request_queue`) decides which requests belong to a tick.
+The request queue (:mod:`kvbus.node.flow_control.request_queue`) decides which requests belong to a tick.
 """
 
 from __future__ import annotations

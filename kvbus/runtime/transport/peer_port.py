@@ -1,12 +1,11 @@
 """The peer transport: one ROUTER socket for incoming data, and one DEALER socket per peer for outgoing data.
 
-Every connection begins with a handshake. The DEALER sends a *hello*, and the peer's ROUTER answers with a *welcome* or
-a *refusal*. The DEALER sends data only after a welcome, and the ROUTER accepts data only from connections that it has
+Every connection begins with a handshake. The DEALER sends a hello, and the peer's ROUTER answers with a *welcome* or a
+*refusal*. The DEALER sends data only after a welcome, and the ROUTER accepts data only from connections that it has
 welcomed.
 
 Data flows in one direction per connection, so responses come from the peer's own DEALER. The node therefore reads data
-from a single socket, however many peers it has. The received data goes into a *tick*, which is the input of one step of
-the node.
+from a single socket, however many peers it has. The received data goes into a tick.
 """
 
 from __future__ import annotations

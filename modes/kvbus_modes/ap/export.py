@@ -1,9 +1,9 @@
 """Exports AP keyspaces for backups.
 
-A backup reads each partition from one owner, which *pins* its replica (takes a snapshot of it). That owner may have
-missed acknowledged writes, so it first reconciles its replica with all other owners that respond. The replica is
-complete if every possible write quorum includes at least one of the reconciled owners. An owner does not count if it is
-being rebuilt, or if it is still receiving the partition from a previous owner.
+A backup reads each partition from one owner, which pins its replica. That owner may have missed acknowledged writes, so
+it first reconciles its replica with all other owners that respond. The replica is complete if every possible write
+quorum includes at least one of the reconciled owners. An owner does not count if it is being rebuilt, or if it is still
+receiving the partition from a previous owner.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """The CP mode on one node. Reads and writes are rejected unless a majority of their Raft group is reachable.
 
-Each step receives a *tick*, which holds the time and the input that has arrived. A *call* is one client request. Its
-operations arrive in *columns*: batches of one kind of operation, stored as parallel lists. A *learner* is a replica
-that may have lost votes or entries (see :mod:`kvbus.consensus.quorum`). A *witness* votes but stores no data.
-
 A request flows one way. No part calls back to its left, and ``Calls`` builds the client's reply::
 
     get   ──────────▶ ReadIndexReads ─┐

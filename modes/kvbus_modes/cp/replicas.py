@@ -1,8 +1,8 @@
 """This node's Raft replicas. This module delivers their messages, drives their timers and applies their entries.
 
-A *tick* holds the time and the input for one step of the node. A replica has *lost votes* if its on-disk record of the
-votes that it cast is missing or out of date, for example after the data directory was emptied or restored. Such a
-replica is a *learner* until the leader promotes it (see :mod:`kvbus.consensus.quorum`).
+A replica has *lost votes* if its on-disk record of the votes that it cast is missing or out of date, for example after
+the data directory was emptied or restored. Such a replica is a learner until the leader promotes it (see
+:mod:`kvbus.consensus.quorum`).
 """
 
 from __future__ import annotations

@@ -12,8 +12,6 @@ Invariants:
 - While a background fsync of the log is in flight, batches are only queued. Every batch that has been written is
   therefore durable by the time an append can fail.
 
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
-
 Source: FORMATS.md, "Log record".
 """
 

@@ -1,7 +1,7 @@
 """The commit log's binary format: segment headers, records and the log base. This module performs no I/O.
 
 The log is a series of files called segments. The *log base* is the file ``log-base``, which names the oldest live
-segment. Each batch of writes has a log sequence number (LSN).
+segment.
 
 Source: FORMATS.md, "Segment header", "Log record", "Log base".
 """

@@ -1,7 +1,4 @@
-"""The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
-"""
+"""The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 A read searches the active memtable, the frozen (immutable) memtables, the row cache and the tables, in that order. When
 a memtable is full, it is frozen and its log segment is closed. A worker process then builds tables from that segment.
 After this flush, the memtable's records move to the row cache if its keys were frequently overwritten.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations

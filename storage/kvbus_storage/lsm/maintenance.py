@@ -18,8 +18,6 @@ are rewritten without their garbage (:mod:`.reclamation`).
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
 starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
 fsync.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations

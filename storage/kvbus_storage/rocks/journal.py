@@ -3,8 +3,6 @@
 Applied changes wait in :attr:`RocksJournal.changes`, which overlays the database. A commit writes them atomically
 together with the newest LSN, so a failed commit has nothing to roll back in the database. Any error other than a full
 disk stops the journal permanently.
-
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The output stage of background jobs, which writes sorted entries as tables of limited size.
 
-Tables are also split at the *guards*, which are keys that bound the amount of data that one compaction reads.
+Tables are also split at the guards.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """The SSTable writer, which turns sorted entries into an fsynced file.
 
-Each batch of writes has a log sequence number (LSN), which increases by 1 with each batch.
-
 Source: FORMATS.md, "Table".
 """
 

@@ -1,9 +1,6 @@
 """Dispatch of client requests: admission control, quorum selection, fallback nodes and forwarding.
 
 A write is coordinated by a node that holds a replica of its key. Any node can coordinate reads, scans and touches.
-
-A *tick* holds the time and the input for one step of the node. Its operations arrive in *columns*: batches of one kind
-of operation, stored as parallel lists.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@ slow, the coordinator queries an additional replica (a *hedged* request). If the
 it sends their digest, and a replica responds with its own records only if they differ.
 
 A response may be truncated, because the size of a frame is limited. Keys beyond the end of the shortest response count
-as unread. A batch can hold the keys of several client requests (*calls*). If a response reaches its size limit in
-the middle of a call, that call gets ``too_large`` for its remaining keys. The keys of later calls in the batch are read
-again.
+as unread. A batch can hold the keys of several calls. If a response reaches its size limit in the middle of a call,
+that call gets ``too_large`` for its remaining keys. The keys of later calls in the batch are read again.
 """
 
 from __future__ import annotations

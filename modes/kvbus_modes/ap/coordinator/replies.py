@@ -1,8 +1,4 @@
-"""Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts.
-
-A *call* is one client request, which may hold several operations. ``columns`` is a batch of operations, stored as
-parallel lists. A *receipt* reports to the client which replicas responded and which guarantee holds.
-"""
+"""Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts."""
 
 from __future__ import annotations
 

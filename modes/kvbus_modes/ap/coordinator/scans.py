@@ -9,8 +9,8 @@ the keys up to the frontier and continues from there. A reverse scan has a singl
 hold the last keys of the range, and the frontier is the highest of their first keys.
 
 Tombstones take time to read and produce no results, so the work is limited at three levels. Each response has a limit.
-Each step of the node (a *tick*) has a limit, and the remaining work waits for the next tick. A page that takes too long
-is returned early, with a cursor.
+Each tick has a limit, and the remaining work waits for the next tick. A page that takes too long is returned early,
+with a cursor.
 """
 
 from __future__ import annotations

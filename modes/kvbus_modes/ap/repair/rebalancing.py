@@ -1,6 +1,6 @@
 """Rebalancing on the target node, which first copies a partition and then takes it over.
 
-A move transfers a partition from its previous owner (the *source*) to its new owner (the *target*) in two phases:
+A move transfers a partition from its source to its target in two phases:
 
 - Copy: The target copies all records from an owner, which continues to serve requests. The topology then makes the
   target an owner.

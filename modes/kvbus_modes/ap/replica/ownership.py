@@ -1,8 +1,8 @@
 """Epoch fencing, which decides whether this node's response for a partition counts towards R and W.
 
-Each version of the topology has a number, its *epoch*, and each request carries the epoch that its coordinator uses.
-Ownership changes one replica at a time, and a quorum must never mix the owners of different topologies. A node's
-response therefore does not count in any of these cases:
+Each request carries the epoch of the topology that its coordinator uses. Ownership changes one replica at a time, and a
+quorum must never mix the owners of different topologies. A node's response therefore does not count in any of these
+cases:
 
 - The node does not know the request's epoch yet.
 - The request's epoch is older than the oldest valid epoch (the topology's ``least``).

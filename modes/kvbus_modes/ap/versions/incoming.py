@@ -2,8 +2,6 @@
 
 The version algebra assumes well-formed records, so every incoming record is validated first. Records with a common
 layout are checked at fixed offsets. All others are decoded and checked against every rule of RECORD.md.
-
-The terms *dot*, *actor* and *context* are defined in :mod:`context`.
 """
 
 from __future__ import annotations

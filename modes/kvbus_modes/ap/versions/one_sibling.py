@@ -2,8 +2,6 @@
 
 The functions work on the encoded bytes and do not decode contexts. They return the same results as the general path in
 :mod:`siblings`, and the unit tests compare the two.
-
-The terms *dot*, *actor* and *context* are defined in :mod:`context`.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ Neither the put nor that record needs decoding. The new context is the stored co
 stored dot, which a comparison of bytes can verify. All other cases are left to :mod:`siblings` and :mod:`incoming`.
 The unit tests compare the fast paths with the general ones.
 
-The terms *dot*, *actor* and *context* are defined in :mod:`context`, and *lease* in :mod:`siblings`.
-
 Source: RECORD.md, "Record" and "Context".
 """
 

@@ -1,6 +1,6 @@
 """Protection against reusing the dots (write identifiers) of a purged record that returns from another node.
 
-Within a *lease* (see :mod:`siblings`), a node derives a key's next dot from its local record. This is safe because the
+Within a lease (see :mod:`siblings`), a node derives a key's next dot from its local record. This is safe because the
 node stores each version that it issues before sending it. Suppose that an incoming record has dots of the current lease
 and the local record has none. The record must then have been purged here. The incoming copy may lack the latest dots,
 and deriving the next dot from that copy would issue those dots again. The node therefore ends the lease.

@@ -4,7 +4,7 @@ A watermark covers whole epochs, so it would delete unseen writes if a client se
 also read it as 2^64 - 1 separate writes. A seal is a single dot whose counter is a checksum of the key and of the
 watermark. It becomes a watermark again only in a write to the same key.
 
-The terms *dot*, *actor* and *watermark* are defined in :mod:`context`. Source: RECORD.md, "Contexts of clients".
+Source: RECORD.md, "Contexts of clients".
 """
 
 from __future__ import annotations

@@ -20,8 +20,7 @@ always returns the same result as the general path, and the unit tests compare t
 Contexts from requests are untrusted. Records must be well-formed, so callers pass external records through
 ``record.spans`` or ``decode_record`` first.
 
-A *dot* identifies one write, and consists of a server, a version epoch and a counter (see :mod:`context`). A *lease* is
-a period in which a server holds its data without interruption (see :class:`EpochLease`).
+A *lease* is a period in which a server holds its data without interruption (see :class:`EpochLease`).
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ Each sibling holds the full state, which has two independent parts:
 
 A read folds the siblings into one state. A write folds them too, and stores one sibling that replaces them all.
 
-The terms *dot*, *actor* and *context* are defined in :mod:`context`. Source: RECORD.md, "Typed state".
+Source: RECORD.md, "Typed state".
 """
 
 from __future__ import annotations

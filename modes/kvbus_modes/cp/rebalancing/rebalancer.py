@@ -1,8 +1,4 @@
-"""Starts, stops and moves this node's Raft replicas when the topology changes.
-
-A move transfers a replica from its previous owner (the *source*) to its new owner (the *target*). A *learner* is a
-replica that may have lost its entries or its record of the votes that it cast (see :mod:`kvbus.consensus.quorum`).
-"""
+"""Starts, stops and moves this node's Raft replicas when the topology changes."""
 
 from __future__ import annotations
 

@@ -10,8 +10,7 @@ The replica continues on this node as if its disk had been moved here. A transfe
 No quorum changes size, and no other member has to help, so a bare majority is sufficient. If the source is corrupt or
 empty, another owner supplies the committed data. The term and the vote come only from the source.
 
-A replica has *lost votes* if its on-disk record of the votes that it cast is missing or out of date. Such a replica
-joins its group as a *learner* (see :mod:`kvbus.consensus.quorum`).
+A replica that has lost votes joins its group as a learner (see :mod:`kvbus.consensus.quorum`).
 """
 
 from __future__ import annotations

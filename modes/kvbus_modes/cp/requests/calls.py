@@ -1,6 +1,4 @@
-"""Splits each client request (a *call*) by Raft group, and builds its reply from the groups' results.
-
-The operations arrive in *columns*: batches of one kind of operation, stored as parallel lists.
+"""Splits each call by Raft group, and builds its reply from the groups' results.
 
 The revision that a client sees is a log index plus the keyspace's ``rev_base``. A restore raises ``rev_base``, so that
 no earlier revision is issued again. Revision 0 means that a key is absent, and it is never converted.
