@@ -18,8 +18,9 @@ def _level(given: str | None) -> str | None:
     return given
 
 
-def _key(given: str) -> str:
-    if not given:
+def _key(context: typer.Context, given: str) -> str:
+    # With --parts, the argument is a collection's prefix, which may be empty.
+    if not given and context.params.get("parts") is None:
         raise typer.BadParameter("must have at least one byte")
     return given
 
@@ -109,6 +110,24 @@ EngineOption = Annotated[
 ]
 KeyArgument = Annotated[
     str, typer.Argument(metavar="KEY", help="The key, stored as UTF-8.", callback=_key, show_default=False)
+]
+PartsOption = Annotated[
+    str | None,
+    typer.Option(
+        "--parts",
+        metavar="JSON",
+        is_eager=True,
+        help="""The parts of a collection's key, such as '["acme", 88]'. The first argument is then the collection's """
+        """prefix. A UUID is {"uuid": "…"}, and a string key is a JSON string.""",
+    ),
+]
+HashTagOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--hash-tag/--no-hash-tag",
+        help="With --parts, whether the collection has a hash tag. By default, its existing keys decide, or else the "
+        "keyspace's placement.",
+    ),
 ]
 
 DEFAULT_DEADLINE_MS = 5000

@@ -248,6 +248,14 @@ def table(
         print_stderr("cells that end in … are truncated; use -o json to see them in full")
 
 
+def fits_screen(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether :func:`table` would show every cell in full."""
+    from rich.cells import cell_len
+
+    widths = [max(map(cell_len, column)) for column in zip(headings, *rows, strict=True)]
+    return sum(widths) + _GAP * (len(headings) - 1) <= console().width
+
+
 def _style(cell: str | Text) -> str | Style:
     return "" if isinstance(cell, str) else cell.style
 

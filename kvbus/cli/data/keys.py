@@ -12,16 +12,19 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.data.typed_output import collection_json, collection_lines, collection_of, collection_text
+from kvbus.cli.key_parts import KeyArguments, key_labels
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     ContextOption,
     DeadlineOption,
     DebugOption,
     DeleteContextOption,
+    HashTagOption,
     KeyArgument,
     KeyspaceOption,
     LevelOption,
     OutputOption,
+    PartsOption,
     ReadPrimariesOption,
     ReadQuorumOption,
     ReceiptOption,
@@ -36,12 +39,14 @@ from kvbus.cli.output import (
     EXIT_ERROR,
     EXIT_NOT_FOUND,
     Output,
+    fits_screen,
     print_json,
     print_stderr,
     report_errors,
     say,
     table,
 )
+from kvbus.cli.whole_values import print_blocks, value_lines
 from kvbus.core.capabilities import reported_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported, WrongType
@@ -71,14 +76,17 @@ def put(
     receipt: ReceiptOption = False,
     debug: DebugOption = False,
     output: OutputOption = Output.TABLE,
+    parts: PartsOption = None,
+    hash_tag: HashTagOption = None,
 ) -> None:
     """Set the value of a key.
 
     With --ctx, the write replaces only the versions that you read. Concurrent writes remain as siblings.
     """
-    context = _context(ctx)
+    context, named = _context(ctx), KeyArguments(key, parts, hash_tag)
     data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
     with report_errors(output), connected(cluster, ks) as connection:
+        key = named.stored(connection, deadline_ms)
         reply = connection.client.put(
             _bytes(key), data, ctx=context, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, receipt=receipt, deadline_ms=deadline_ms
         )
@@ -101,23 +109,28 @@ def delete(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="With --prefix, list the keys and delete nothing.")
     ] = False,
+    parts: PartsOption = None,
+    hash_tag: HashTagOption = None,
 ) -> None:
     """Delete a key.
 
     With --ctx, only the versions that you read are deleted.
     """
-    context = _context(ctx)
+    context, named = _context(ctx), KeyArguments(key, parts, hash_tag, is_prefix=prefix)
     if dry_run and not prefix:
         raise typer.BadParameter("requires --prefix", param_hint="--dry-run")
     if prefix:
         if ctx is not None or receipt or debug:
             raise typer.BadParameter("cannot be combined with --ctx, --receipt or --debug", param_hint="--prefix")
-        if dry_run:
-            _list_deletions(key, cluster, ks, output)
-        else:
-            _delete_all(key, cluster, ks, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
+        with report_errors(output), connected(cluster, ks, "topology") as connection:
+            key = named.stored(connection, deadline_ms)
+            if dry_run:
+                _list_deletions(connection, key, output)
+            else:
+                _delete_all(connection, key, {"w": w, "pw": pw, "cl": cl, "deadline_ms": deadline_ms}, output)
         return
     with report_errors(output), connected(cluster, ks) as connection:
+        key = named.stored(connection, deadline_ms)
         reply = connection.client.delete(
             _bytes(key), ctx=context, w=w, pw=pw, cl=cl, receipt=receipt, deadline_ms=deadline_ms
         )
@@ -126,29 +139,27 @@ def delete(
         _print_write(connection, done, key, reply, debug, output)
 
 
-def _list_deletions(prefix: str, cluster: ClusterOptions, ks: str, output: Output) -> None:
-    with report_errors(output), connected(cluster, ks, "topology") as connection:
-        entries = connection.client.scan(_bytes(prefix))
-        keys = sorted(entry.key for entry in entries)
+def _list_deletions(connection: ClusterConnection, prefix: str, output: Output) -> None:
+    entries = connection.client.scan(_bytes(prefix))
+    keys, ks = sorted(entry.key for entry in entries), connection.keyspace
     if output is Output.JSON:
         print_json({"deleted": 0, "keys": [bytes_for_json(key) for key in keys], "degraded": entries.degraded})
         return
-    for key in keys:
-        say(readable(key))
+    for label in key_labels(keys):
+        say(label)
     print_stderr(f"dry run: {len(keys)} key{'' if len(keys) == 1 else 's'} in {ks} would be deleted")
     if entries.degraded:
         print_stderr("degraded: too few replicas answered, so the list may be incomplete")
 
 
-def _delete_all(prefix: str, cluster: ClusterOptions, ks: str, options: WriteOptions, output: Output) -> None:
-    with report_errors(output), connected(cluster, ks, "topology") as connection:
-        count = connection.client.delete_prefix(_bytes(prefix), **options)
-        if output is Output.JSON:
-            print_json({"deleted": count, "degraded": count.degraded})
-            return
-        say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
-        if count.degraded:
-            print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
+def _delete_all(connection: ClusterConnection, prefix: str, options: WriteOptions, output: Output) -> None:
+    count, ks = connection.client.delete_prefix(_bytes(prefix), **options), connection.keyspace
+    if output is Output.JSON:
+        print_json({"deleted": count, "degraded": count.degraded})
+        return
+    say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
+    if count.degraded:
+        print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
 
 
 def get(
@@ -167,6 +178,8 @@ def get(
     debug: DebugOption = False,
     raw: Annotated[bool, typer.Option("--raw", help="Print only the value, exactly as stored.")] = False,
     output: ValueOutputOption = None,
+    parts: PartsOption = None,
+    hash_tag: HashTagOption = None,
 ) -> None:
     """Get the value of a key.
 
@@ -177,7 +190,9 @@ def get(
     if raw and (shows_more or output is Output.JSON):
         raise typer.BadParameter("cannot be combined with --receipt, --explain, --debug or -o json", param_hint="--raw")
     is_plain = output is None and not shows_more and not sys.stdout.isatty()
+    named = KeyArguments(key, parts, hash_tag)
     with report_errors(output or Output.TABLE), connected(cluster, ks) as connection:
+        key = named.stored(connection, deadline_ms)
         read = partial(
             connection.client.get,
             _bytes(key),
@@ -397,7 +412,7 @@ def _print_not_found(connection: ClusterConnection, key: str) -> None:
 
 
 def _print_values(connection: ClusterConnection, key: str, reply: GetReply, debug: bool, resolving_put: str) -> None:
-    name = readable(_bytes(key))
+    (name,) = key_labels([_bytes(key)])
     collection = collection_of(reply)
     shown = [collection_text(collection)] if collection else [readable(value) for value in reply.values]
     if not shown:
@@ -406,12 +421,19 @@ def _print_values(connection: ClusterConnection, key: str, reply: GetReply, debu
         ("clock", clock_text(connection.clock(reply.ctx))) if reply.rev is None else ("rev", f"{reply.rev}")
     )
     if len(shown) == 1:
-        ttl_column = [] if reply.ttl_ms is None else [("expires in", f"{reply.ttl_ms / 1000:,.1f} s")]
-        headings, row = zip(("key", name), ("value", shown[0]), (heading, version), *ttl_column, strict=True)
-        table([*headings], [[*row]], cut=["key", "value"])
-    elif reply.values:
-        rows = [[name, f"{number}", readable(value)] for number, value in enumerate(reply.values, 1)]
-        table(["key", "sibling", "value"], rows, cut=["key", "value"])
+        facts = [{heading: version} | ({} if reply.ttl_ms is None else {"expires in": f"{reply.ttl_ms / 1000:,.1f} s"})]
+        rows = [{"key": name, "value": shown[0], **facts[0]}]
+    else:
+        facts = [{"sibling": f"{number}"} for number, _ in enumerate(shown, 1)]
+        rows = [{"key": name, **each, "value": text} for each, text in zip(facts, shown, strict=True)]
+    if rows:
+        headings, cells = [*rows[0]], [[*row.values()] for row in rows]
+        lines = [shown] if collection else [*map(value_lines, reply.values)]
+        if sys.stdout.isatty() and (max(map(len, lines)) > 1 or not fits_screen(headings, cells)):
+            titles = ["   ".join([name, *map(" ".join, each.items())]) for each in facts]
+            print_blocks(zip(titles, lines, strict=True))
+        else:
+            table(headings, cells, cut=["key", "value"])
     if len(reply.values) > 1 and reply.ctx is not None:
         say(f"\n{len(reply.values)} siblings from concurrent writes. To resolve them, write a new value:")
         say(f"  {resolving_put}")

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -9,17 +13,22 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
+from kvbus.cli.key_parts import KeyArguments, key_labels
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
+    HashTagOption,
     KeyspaceOption,
     LevelOption,
     OutputOption,
+    PartsOption,
     ReadPrimariesOption,
     ReadQuorumOption,
     StaleOption,
 )
-from kvbus.cli.output import Output, no_match_message, print_json, print_stderr, report_errors, say, table
+from kvbus.cli.output import Output, fits_screen, no_match_message, print_json, print_stderr, report_errors, say, table
+from kvbus.cli.whole_values import print_blocks, value_lines
+from kvbus.client.collection.keys import is_internal
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.system.byte_text import bytes_for_json, readable
 
@@ -42,30 +51,47 @@ def scan(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     stale: StaleOption = False,
     output: OutputOption = Output.TABLE,
+    parts: PartsOption = None,
+    hash_tag: HashTagOption = None,
+    internal: Annotated[bool, typer.Option("--internal", help="Also list the stored results of transact.")] = False,
 ) -> None:
     """List the keys of a keyspace.
 
     Keys are listed one partition at a time and are sorted only within each partition. --start, --end and
     --reverse work only within one partition. Use a keyspace created with "--placement one", or use "--placement tags"
     and put a {tag} in PREFIX.
+
+    With --parts, the command lists the keys that begin with these parts, and --start and --end are parts too.
     """
+    named = KeyArguments(prefix, parts, hash_tag, is_prefix=True)
     with report_errors(output), connected(cluster, ks) as connection:
-        prefix_bytes = prefix.encode(errors="surrogateescape")
-        low, high = (None if bound is None else bound.encode(errors="surrogateescape") for bound in (start, end))
-        entries = connection.client.scan(
+        prefix_bytes = named.stored(connection, deadline_ms).encode(errors="surrogateescape")
+        low, high = (
+            None if key is None else named.bound(key, option, connection, deadline_ms).encode(errors="surrogateescape")
+            for key, option in ((start, "--start"), (end, "--end"))
+        )
+        read = partial(
+            connection.client.scan,
             prefix_bytes,
             with_values=values,
             start=low,
             end=high,
             reverse=reverse,
-            limit=limit,
             r=r,
             pr=pr,
             cl=cl,
             stale=stale,
             deadline_ms=deadline_ms,
         )
-        results = list(entries)
+
+        def is_listed(entry: ScanEntry) -> bool:
+            return internal or not is_internal(entry.key, prefix_bytes)
+
+        scanned = list(entries := read(limit=limit))
+        results = list(filter(is_listed, scanned))
+        if len(results) < len(scanned) == limit:
+            # Internal keys must not count towards the limit.
+            results = list(islice(filter(is_listed, entries := read()), limit))
     keys = [entry.key for entry in results]
     if output is Output.JSON:
         listing: dict[str, object] = {"keys": [bytes_for_json(key) for key in keys]}
@@ -80,15 +106,27 @@ def scan(
         print_stderr(no_match_message(prefix_bytes, ks, "use --ks to select a keyspace"))
         return
     if values:
-        rows = [[readable(entry.key), text] for entry in results for text in _texts(entry)]
-        table(["key", "value"], rows, cut=["key", "value"])
+        _print_values(key_labels(keys), results)
     else:
-        for key in keys:
-            say(readable(key))
+        for label in key_labels(keys):
+            say(label)
     more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
     print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
     if entries.degraded:
         print_stderr("degraded: too few replicas answered, so the list may be incomplete")
+
+
+def _print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:
+    labelled = list(zip(labels, entries, strict=True))
+    headings, rows = ["key", "value"], [[label, text] for label, entry in labelled for text in _texts(entry)]
+    if sys.stdout.isatty() and not fits_screen(headings, rows):
+        print_blocks((label, lines) for label, entry in labelled for lines in _lines(entry))
+    else:
+        table(headings, rows, cut=headings)
+
+
+def _lines(entry: ScanEntry) -> list[list[str]]:
+    return [_texts(entry)] if collection_of(entry) else [*map(value_lines, entry.values)]
 
 
 def _texts(entry: ScanEntry) -> list[str]:

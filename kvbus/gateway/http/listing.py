@@ -13,6 +13,8 @@ from kvbus.system.byte_text import bytes_for_json
 PREFIX = Parameter("prefix", "query", byte_string(0, MAX_KEY_BYTES), "The prefix of the keys. The default is all keys.")
 _BOUND = byte_string(0, MAX_KEY_BYTES + 1)
 _CURSOR = matching("(?:[0-9a-f]{2})*", "the cursor of the previous page", bytes.fromhex)
+LIMIT = Parameter("limit", "query", integer(1, 1000), "The maximum number of keys in the page. The default is 1000.")
+CURSOR = Parameter("cursor", "query", _CURSOR, "The cursor of the previous page. Repeat the other parameters.")
 _RANGE = (
     Parameter("start", "query", _BOUND, "The lowest key (ordered scans only)."),
     Parameter("end", "query", _BOUND, "The exclusive upper bound of the keys (ordered scans only)."),
@@ -50,8 +52,8 @@ LIST = Operation(
     (
         KEYSPACE,
         PREFIX,
-        Parameter("limit", "query", integer(1, 1000), "The maximum number of keys in the page. The default is 1000."),
-        Parameter("cursor", "query", _CURSOR, "The cursor of the previous page. Repeat the other parameters."),
+        LIMIT,
+        CURSOR,
         Parameter("with_values", "query", FLAG, "Whether to include the values and their TTLs."),
         *_RANGE,
         *READ_OPTIONS,

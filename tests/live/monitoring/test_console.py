@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -19,6 +21,7 @@ from tests.live.http_gateway import Http
 from tests.live.local_cluster import local_cluster
 
 KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n[keyspaces.shop]\ntyped = true\n'
+KEYSPACES += '[keyspaces.app]\nmode = "cp"\nplacement = "tags"\n'
 RED = "rgb(220, 47, 62)"
 expect.set_options(timeout=30_000)
 
@@ -109,7 +112,7 @@ def test_requests_without_the_token_are_refused(page, url, client):
     http, token = Http(Address(parts.hostname, parts.port)), parts.fragment.removeprefix("token=")
     for line in (
         "GET /console/cluster",
-        "GET /v1/kv/default",
+        "GET /console/keys/default",
         "GET /console/key/default?key=locked",
         "PUT /console/key/default?key=locked",
         "DELETE /console/key/default?key=locked",
@@ -187,6 +190,86 @@ def test_map_is_shown_as_text_and_a_new_key_does_not_replace_it(page, client):
     press(page, "Save")
     expect(page.locator("#key-status")).to_contain_text("exists already")
     assert client.fields("user", keyspace="shop") == {b"<b>city": b"Oslo"}
+
+
+def write_feature_flags(client):
+    """Write flags and their audit history in transactions that store their results."""
+    flags = client.collection("flag/", hash_tag=True, keyspace="app")
+    audit = client.collection("audit/", hash_tag=True, keyspace="app")
+    for tenant, name, version in product(("acme-industries", "globex"), ("new checkout", "dark mode"), (1, 2, 3)):
+        flag = {"enabled": True, "percent": 25 * version, "rules": {"country": ["DE", "NO"], "plan": []}}
+
+        def change(transaction, key=(tenant, name), version=version, flag=flag):
+            flags.within(transaction).put(key, flag)
+            audit.within(transaction).put((*key, version), {"by": "ann", "flag": flag})
+            return version
+
+        client.transact(change, id=f"{name} {version}", result_type=int, keyspace="app")
+
+
+def test_the_first_screen_shows_an_applications_keys_and_no_two_look_alike(page, client, tmp_path):
+    write_feature_flags(client)
+    page.set_viewport_size({"width": 1366, "height": 768})
+    open_key(page, 'audit/ ("acme-industries", "new checkout", 2)', "app")
+    page.screenshot(path=tmp_path / "data.png")
+    rows = page.locator("#keys button")
+    expect(page.locator("#list-status")).to_have_text("16 keys (12 internal keys hidden)")
+    expect(rows.first).to_have_text('audit/ ("acme-industries", "dark mode", 1)')
+    expect(rows.first).to_be_in_viewport()
+    assert len(set(rows.all_inner_texts())) == 16
+    assert rows.evaluate_all("rows => rows.every(row => row.scrollWidth <= row.clientWidth)")
+    expect(page.locator("#key-name")).to_have_text('audit/ ("acme-industries", "new checkout", 2)')
+    expect(page.locator("#key-facts")).to_contain_text("audit/{acme-industries}#new%20checkout#%d")
+    stored = client.collection("audit/", hash_tag=True, keyspace="app").get(("acme-industries", "new checkout", 2))
+    expect(page.locator("#value")).to_have_value(json.dumps(stored, indent=2))
+    assert page.locator("#value").evaluate("area => area.scrollHeight <= area.clientHeight")
+    page.locator("#prefix").fill(r"\u{00}")
+    expect(page.locator("#list-status")).to_have_text("12 keys")
+
+
+def test_decoded_keys_stay_text_and_are_never_cut_or_alike(page, client):
+    for hash_tag in (False, True):
+        client.collection("parts/", hash_tag=hash_tag).put(("same",), 1)
+    client.collection("parts/").put(("<img src=x>\u202e", "long" * 60), 1)
+    label = rf'parts/ ("<img src=x>\u{{202e}}", "{"long" * 60}")'
+    open_key(page, label)
+    rows = page.locator("#keys button", has_text="parts/")
+    assert sorted(rows.all_inner_texts()) == [label, "parts/same#", "parts/{same}#"]
+    assert rows.evaluate_all("rows => rows.every(row => row.scrollWidth <= row.clientWidth)")
+    assert page.locator("main img").count() == 0
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [
+        r'{"on":true,"id":12345678901234567890123,"share":1.0,"text":"a, \"b\": {\u00e9}","none":{}}',
+        '{"on": true, "list": [1, []]}',
+        '{\n\t"on": true\n}',
+    ],
+)
+def test_saving_json_changes_only_what_was_edited(page, client, stored):
+    client.put("layout", stored)
+    open_key(page, "layout")
+    shown = page.locator("#value").input_value()
+    assert '"on": true' in shown.splitlines()[1]
+    page.locator("#value").fill(shown.replace("true", "false"))
+    press(page, "Save")
+    expect(page.locator("#key-status")).to_contain_text("Saved")
+    assert client.get("layout").value == stored.replace("true", "false").encode()
+
+
+def test_invalid_json_replaces_valid_json_only_after_a_warning(page, client):
+    client.put("flag", '{"on":true}', keyspace="ledger")
+    open_key(page, "flag", "ledger")
+    page.locator("#value").fill('{"on": False}')
+    press(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("invalid JSON")
+    press(page, "Keep editing")
+    assert client.get("flag", keyspace="ledger").value == b'{"on":true}'
+    press(page, "Save")
+    press(page, "Save anyway")
+    expect(page.locator("#key-status")).to_contain_text("Saved")
+    assert client.get("flag", keyspace="ledger").value == b'{"on": False}'
 
 
 def test_keyboard_alone_creates_finds_and_deletes_a_key(page, client):

@@ -1,4 +1,4 @@
-"""One key as the console shows it: its values, TTLs, version and replicas."""
+"""Keys as the console shows them: a page of the list, and one key with its values, TTLs, version and replicas."""
 
 from __future__ import annotations
 
@@ -7,15 +7,32 @@ from functools import partial
 from typing import cast
 
 from kvbus.cli.connection import node_views, vector_clock
+from kvbus.cli.key_parts import decoded_key
 from kvbus.cli.serve.console.cluster_view import raft_leaders
 from kvbus.cli.status.survey import Survey
+from kvbus.client.collection.keys import is_internal
 from kvbus.client.replies import Fields
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.tags import key_partition
-from kvbus.gateway.http.keys import entity_tag, uses_contexts
+from kvbus.gateway.http.keys import checked_keyspace, entity_tag, uses_contexts
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.http.responses import json_content
+from kvbus.system.byte_text import bytes_for_json
+
+
+async def key_page(call: Call) -> dict[str, object]:
+    """Return one page of a scan. ``internal`` is the number of internal keys that were left out."""
+    await checked_keyspace(call)
+    prefix, cursor, limit = call.arguments.get("prefix", b""), call.arguments.get("cursor"), call.arguments.get("limit")
+    page = await call.user.client.scan_page(prefix, cursor=cursor or None, page_keys=limit, **call.options())
+    keys = [entry.key for entry in page.entries if not is_internal(entry.key, prefix)]
+    return {
+        "entries": [{"key": bytes_for_json(key), "decoded": decoded_key(key)} for key in keys],
+        "internal": len(page.entries) - len(keys),
+        "cursor": None if page.cursor is None else page.cursor.hex(),
+        "degraded": page.degraded,
+    }
 
 
 async def key_view(call: Call, survey: Survey) -> dict[str, object]:
@@ -51,6 +68,7 @@ async def _describe_key(call: Call, survey: Survey) -> dict[str, object]:
         roles = {name: "leader" if name == leaders[partition] else "follower" for name in names}
     return {
         **json_content(reply),
+        "decoded": decoded_key(key),
         "ttls_ms": reply.ttls_ms,
         "etag": entity_tag(reply.rev, reply.ctx if await uses_contexts(call) else None),
         "rev": None if reply.rev is None else str(reply.rev),

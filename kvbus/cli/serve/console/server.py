@@ -19,7 +19,7 @@ from kvbus.cli.connection import Target
 from kvbus.cli.faults.partition import heal_nodes, partition_nodes
 from kvbus.cli.options import DEFAULT_DEADLINE_MS
 from kvbus.cli.serve.console.cluster_view import cluster_view
-from kvbus.cli.serve.console.key_view import key_view
+from kvbus.cli.serve.console.key_view import key_page, key_view
 from kvbus.cli.status.monitor import Monitor, direct_client
 from kvbus.client import AsyncClient
 from kvbus.errors import BadRequest, ConfigError
@@ -27,7 +27,7 @@ from kvbus.gateway.http import keys
 from kvbus.gateway.http.access import bearer_token, unauthenticated
 from kvbus.gateway.http.app import App
 from kvbus.gateway.http.connection import serving
-from kvbus.gateway.http.listing import LIST
+from kvbus.gateway.http.listing import CURSOR, LIMIT, PREFIX
 from kvbus.gateway.http.operation import NAME, Call, Operation, Parameter
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.users import DEFAULT_USER, User
@@ -37,6 +37,7 @@ _POLICY = (
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 _MEDIA_TYPES = {".css": "text/css", ".html": "text/html", ".js": "text/javascript", ".svg": "image/svg+xml"}
+_LIST_PATH = "/console/keys/{keyspace}"
 # A browser cannot put the keys "." and ".." into a path, so the console passes every key in the query string.
 _KEY_PATH = "/console/key/{keyspace}"
 _KEY = keys.KEY._replace(location="query")
@@ -73,7 +74,7 @@ class _Console:
             for each in (keys.PUT, keys.DELETE)
         ]
         return [
-            LIST,
+            Operation("list", "GET", _LIST_PATH, self._keys, "List keys", (keys.KEYSPACE, PREFIX, LIMIT, CURSOR)),
             *writes,
             Operation("inspect", "GET", _KEY_PATH, self._key, "Inspect a key", (keys.KEYSPACE, _KEY)),
             Operation("cluster", "GET", "/console/cluster", self._cluster, "Survey the cluster"),
@@ -87,6 +88,9 @@ class _Console:
 
     async def _cluster(self, _: Call) -> Response:
         return JSONResponse(cluster_view(self._monitor))
+
+    async def _keys(self, call: Call) -> Response:
+        return JSONResponse(await key_page(call))
 
     async def _key(self, call: Call) -> Response:
         return JSONResponse(await key_view(call, self._monitor.survey()))

@@ -3,9 +3,9 @@
 import { request } from "./api.js";
 import { byId, html, notice, onClick, render, setOptions } from "./dom.js";
 import { closeKey, newKey, openKey, setCluster } from "./editor.js";
-import { fromJson, naturalOrder, plural, readable } from "./format.js";
+import { fromJson, keyLabel, naturalOrder, plural, readable } from "./format.js";
 
-const PAGE_KEYS = 100;
+const [PAGE_KEYS, MAX_PAGE_KEYS] = [100, 1000];
 const TYPING_MS = 250;
 const [keyspace, coordinator, prefix, list] = ["keyspace", "coordinator", "prefix", "keys"].map(byId);
 let listing = null;
@@ -16,15 +16,22 @@ const place = () => ({ keyspace: keyspace.value, node: coordinator.value });
 
 const isSelected = (key) => key.join() === selected?.join();
 
+/** A key with a hash tag decodes like the same key without one, so keys that would look alike stay encoded. */
+function labels(entries) {
+  const uses = Map.groupBy(entries, ({ label }) => label);
+  return entries.map(({ key, label }) => (uses.get(label).length > 1 ? readable(key) : label));
+}
+
 function showList() {
-  const { keys, cursor, degraded, error } = listing;
+  const { entries, internal, cursor, degraded, error } = listing;
+  const [keys, texts] = [entries.map(({ key }) => key), labels(entries)];
   // Only one key is a tab stop. The arrow keys move within the list.
   const stop = Math.max(0, keys.findIndex(isSelected));
   render(list, keys.map((key, index) => html("li", {},
-    html("button", { type: "button", "data-index": index, tabindex: index === stop ? 0 : -1, "aria-current": String(isSelected(key)) }, readable(key)))));
+    html("button", { type: "button", "data-index": index, tabindex: index === stop ? 0 : -1, "aria-current": String(isSelected(key)) }, texts[index]))));
   const summary = keys.length ? `${plural(keys.length, "key")}${cursor ? " so far" : ""}` : "No key has this prefix.";
   render(byId("list-status"),
-    error ? notice("bad", error.message) : html("p", { class: "hint" }, summary),
+    error ? notice("bad", error.message) : html("p", { class: "hint" }, summary, internal > 0 && ` (${plural(internal, "internal key")} hidden)`),
     degraded && notice("warn", "Too few replicas responded, so keys may be missing."));
   byId("more").hidden = !cursor;
 }
@@ -36,9 +43,12 @@ async function loadMore(mine) {
   const found = [];
   try {
     do {
-      const query = { prefix: mine.prefix, limit: PAGE_KEYS - found.length, cursor: mine.cursor };
-      const page = await request("GET", `v1/kv/${encodeURIComponent(mine.keyspace)}`, { query, node: mine.node });
-      found.push(...page.entries.map((entry) => fromJson(entry.key)));
+      // Small pages would take long to get past many internal keys.
+      const limit = mine.internal >= PAGE_KEYS ? MAX_PAGE_KEYS : PAGE_KEYS - found.length;
+      const query = { prefix: mine.prefix, limit, cursor: mine.cursor };
+      const page = await request("GET", `console/keys/${encodeURIComponent(mine.keyspace)}`, { query, node: mine.node });
+      found.push(...page.entries.map(({ key, decoded }) => ({ key: fromJson(key), label: keyLabel(fromJson(key), decoded) })));
+      mine.internal += page.internal;
       mine.cursor = page.cursor;
       mine.degraded ||= page.degraded;
     } while (mine.cursor && found.length < PAGE_KEYS && mine === listing);
@@ -46,13 +56,15 @@ async function loadMore(mine) {
     mine.error = error;
   }
   mine.isLoading = false;
-  mine.keys = [...mine.keys, ...found].sort((one, other) => naturalOrder(readable(one), readable(other)));
+  mine.entries = [...mine.entries, ...found].sort((one, other) => naturalOrder(one.label, other.label));
   if (mine === listing) showList();
 }
 
 function search() {
   clearTimeout(typing);
-  listing = { ...place(), prefix: prefix.value, keys: [], cursor: null, degraded: false };
+  // Internal keys begin with a NUL, which cannot be typed. It is entered in the form in which the page shows it.
+  const typed = prefix.value.replace(/^\\u\{00\}/, "\0");
+  listing = { ...place(), prefix: typed, entries: [], internal: 0, cursor: null, degraded: false };
   loadMore(listing);
 }
 
@@ -108,7 +120,7 @@ byId("new-key").addEventListener("click", () => {
 });
 onClick(list, "data-index", (button) => {
   // While a new search is in flight, the buttons still belong to the previous one.
-  const key = listing.keys[button.dataset.index];
+  const key = listing.entries[button.dataset.index]?.key;
   if (!key) return;
   selected = key;
   showList();

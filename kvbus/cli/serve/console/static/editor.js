@@ -2,15 +2,19 @@
 
 import { keyRequest, writeFailure } from "./api.js";
 import { byId, html, notice, onClick, render } from "./dom.js";
-import { duration, fromBase64, fromJson, fromText, plural, readable, size, toBase64, toText } from "./format.js";
+import { duration, fromBase64, fromJson, fromText, keyLabel, plural, readable, size, toBase64, toText } from "./format.js";
+import { indented, jsonError, laidOutLike } from "./json.js";
 import { colour } from "./ring.js";
 
+const [MIN_ROWS, MAX_ROWS] = [7, 20];
 const [form, title, name, value, encoding, ttl] = ["editor", "key-name", "name", "value", "encoding", "ttl"].map(byId);
 let cluster;
 /** The open key: {place, onWritten, found, isBusy}. A new key has no `place.key`, and `found` is the last read. */
 let current = null;
 /** The stored value that the form's TTL was taken from. It is undefined once the user has edited the TTL. */
 let ttlSource;
+/** The text that the form's value was taken from, before it was indented. */
+let textSource = "";
 
 export function setCluster(latest) {
   cluster = latest;
@@ -29,7 +33,9 @@ const isCollection = (found) => Boolean(found?.members || found?.fields);
 
 const exists = (found) => isCollection(found) || found?.values.length > 0;
 
-const shown = (data) => readable(fromJson(data), { keepLines: true });
+const shown = (data) => readable(typeof data === "string" ? fromText(indented(data)) : fromJson(data), { keepLines: true });
+
+const label = ({ place, found }) => keyLabel(place.key, found?.decoded);
 
 /** Shows a set or a map. After concurrent writes of different types, a key may have a plain value as well. */
 function collection({ values, members = [], fields = [] }) {
@@ -50,7 +56,8 @@ function facts(found) {
     found.clock.length > 0 && fact("Vector clock", found.clock.map(([node, writes]) => chip(node, String(writes)))),
     found.rev !== null && fact("Revision", found.rev),
     (isSingle || isCollection(found)) && fact("TTL", lifetime(found.ttls_ms[0])),
-    isSingle && fact("Size", size(fromJson(found.values[0]).length)));
+    isSingle && fact("Size", size(fromJson(found.values[0]).length)),
+    found.decoded && fact("Stored key", html("span", { class: "text" }, readable(current.place.key))));
 }
 
 const sibling = (data, index) =>
@@ -66,18 +73,24 @@ function editable(bytes) {
   return text === null || /[\r\0]/.test(text) ? null : text;
 }
 
+function showText(text) {
+  textSource = text;
+  value.value = indented(text);
+  value.rows = Math.min(Math.max(value.value.split("\n").length, MIN_ROWS), MAX_ROWS);
+}
+
 function edit(data, ttlMs) {
   const bytes = fromJson(data ?? "");
   ttlSource = data;
   const text = editable(bytes);
   encoding.value = text === null ? "base64" : "text";
-  value.value = text ?? toBase64(bytes);
+  showText(text ?? toBase64(bytes));
   ttl.value = ttlMs == null ? "" : Math.ceil(ttlMs / 1000);
 }
 
 function decoded(as) {
   try {
-    return as === "text" ? fromText(value.value) : fromBase64(value.value);
+    return as === "text" ? fromText(laidOutLike(textSource, value.value)) : fromBase64(value.value);
   } catch {
     throw new Error("the value is not valid Base64");
   }
@@ -95,7 +108,7 @@ function draw() {
   byId("delete").hidden = !exists(found);
   name.required = isNew;
   title.classList.toggle("text", !isNew);
-  render(title, isNew ? "New key" : current && readable(current.place.key));
+  render(title, isNew ? "New key" : current && label(current));
   render(byId("save"), hasSiblings ? "Resolve siblings" : "Save");
   render(byId("value-label"), hasSiblings ? "Merged value" : "Value");
   render(byId("key-facts"), found && facts(found));
@@ -143,20 +156,38 @@ export function newKey(place, prefix, onWritten) {
   name.focus();
 }
 
-/** Runs a write and shows its outcome. After a failure, the form keeps what the user has typed. */
+/** Runs a write, which returns null if the user cancels it, and shows its outcome. After a failure, the form keeps what the user has typed. */
 async function change(done, write) {
   const mine = current;
   if (mine.isBusy) return;
   mine.isBusy = true;
   try {
-    const { degraded } = await write(mine);
+    const written = await write(mine);
+    if (!written) return;
+    const { degraded } = written;
     mine.onWritten(mine.place.key);
     await load(mine, notice(degraded ? "warn" : "good", degraded ? `${done} on fewer replicas than the keyspace asks for.` : `${done}.`));
     if (mine === current && !document.activeElement.checkVisibility()) title.focus();
   } catch (error) {
     say(notice("bad", error.code === "conflict" ? "Nothing was written, because the key has changed. Copy your text, then reload the key." : writeFailure(error)));
+  } finally {
+    mine.isBusy = false;
   }
-  mine.isBusy = false;
+}
+
+/** Opens a dialog, and resolves to whether the user has confirmed it. */
+function confirmed(dialog) {
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue !== ""), { once: true }));
+}
+
+/** Asks before `body` replaces JSON with something else, which the application could no longer read. */
+async function mayReplace(values, body) {
+  const error = jsonError(toText(body));
+  if (!error || values.every((data) => jsonError(toText(fromJson(data))))) return true;
+  render(byId("json-error"), error);
+  return confirmed(byId("confirm-json"));
 }
 
 /** Reads a key before a write. A failure is thrown as a plain error, because it leaves no doubt that nothing was written. */
@@ -176,6 +207,7 @@ form.addEventListener("submit", (event) => {
   event.preventDefault();
   change("Saved", async (mine) => {
     const body = decoded(encoding.value);
+    if (!(await mayReplace(mine.found?.values ?? [], body))) return null;
     const place = { key: fromText(name.value), ...mine.place };
     const ttl_ms = await ttlToSave(place);
     const found = mine.found ?? (await readBeforeWrite(place));
@@ -191,7 +223,7 @@ encoding.addEventListener("change", () => {
     const bytes = decoded(previous);
     const converted = previous === "text" ? toBase64(bytes) : editable(bytes);
     if (converted === null) throw new Error("the value is not plain text");
-    value.value = converted;
+    showText(converted);
   } catch (error) {
     encoding.value = previous;
     say(notice("warn", `The encoding stays Base64, because ${error.message}.`));
@@ -202,11 +234,7 @@ onClick(byId("siblings"), "data-sibling", ({ dataset: { sibling: index } }) => {
   value.focus();
 });
 byId("reload").addEventListener("click", () => load(current));
-byId("delete").addEventListener("click", () => {
-  render(byId("confirm-key"), readable(current.place.key));
-  byId("confirm").returnValue = "";
-  byId("confirm").showModal();
-});
-byId("confirm").addEventListener("close", ({ target }) => {
-  if (target.returnValue) change("Deleted", ({ place, found }) => keyRequest("DELETE", place, { etag: found.etag }));
+byId("delete").addEventListener("click", async () => {
+  render(byId("confirm-key"), label(current));
+  if (await confirmed(byId("confirm"))) change("Deleted", ({ place, found }) => keyRequest("DELETE", place, { etag: found.etag }));
 });

@@ -52,3 +52,6 @@ export function readable(bytes, { keepLines = false } = {}) {
     keepLines && "\n\t".includes(character) ? character : `\\u{${hex(character.codePointAt(0))}}`;
   return toText(bytes)?.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]/gu, escape) ?? escaped(bytes, /[ -~]/, "\\x");
 }
+
+/** Returns the text of a key. `decoded` holds the prefix and the parts if the key belongs to a collection. */
+export const keyLabel = (key, decoded) => readable(decoded ? fromText(decoded.filter(Boolean).join(" ")) : key);
