@@ -1,4 +1,4 @@
-"""Each script gives its recorded output, and an injected bug changes that output."""
+"""Each script gives its recorded output, an injected bug changes that output, and the chapters quote it exactly."""
 
 import re
 
@@ -8,7 +8,9 @@ from kvbus.consensus.leader import LeaderState
 from kvbus.core.probation import Probation
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 from tests.scripts.runner import FOLDER, SCRIPTS, run
+from tests.tidy.tree import CHECKOUT
 
+CHAPTERS = ("ap", "cp", "health", "client")
 BUGS = {
     "raft/stale_leader.txt": (LeaderState, "_confirmed_round", lambda leader: leader.round),
     "ap/tombstones.txt": (TombstoneCollector, "_others", lambda collector: []),
@@ -28,3 +30,14 @@ def test_script_gives_its_recorded_output(script):
 def test_injected_bug_changes_the_output(name, monkeypatch):
     monkeypatch.setattr(*BUGS[name])
     assert run(FOLDER / name) != (FOLDER / name).read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("chapter", CHAPTERS)
+def test_chapter_quotes_its_scripts_exactly(chapter):
+    """A quotation is a code block whose opening line names the script."""
+    page = (CHECKOUT / f"docs/internals/{chapter}.md").read_text(encoding="utf-8")
+    quotations = re.findall(r"^```text (\S+)(\n.+?\n)```$", page, re.MULTILINE | re.DOTALL)
+    assert quotations
+    for path, quotation in quotations:
+        # The quotation must end where a command's output ends, so that it cannot omit a line that has been added.
+        assert re.search(re.escape(quotation) + r"(?=[>#\n]|\Z)", (CHECKOUT / path).read_text(encoding="utf-8")), path
