@@ -160,7 +160,7 @@ def test_a_rebuild_under_writes_compares_no_old_keys(monkeypatch):
         client.ask({"op": "put", "key": key, "value": b"new"}, lambda reply: None, patience=5)
         world.timeline.run(0.01)
     assert not mode(world, "n3")._replica.is_rebuilding
-    assert compared <= {HEAD + key for key in KEYS[::40]}
+    assert set() < compared <= {HEAD + key for key in KEYS[::40]}
 
 
 def test_writes_in_flight_and_a_hot_key_cause_no_scan(reads):

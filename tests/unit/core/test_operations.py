@@ -86,7 +86,7 @@ def test_mode_reads_every_option_that_it_lists(mode):
 
 def test_forwarded_ap_write_can_carry_all_its_options():
     listed = {name for kind, names in served("ap") if kind in WRITES for name in names if name in OPTIONS}
-    assert listed <= set(options_for("mput"))
+    assert set() < listed <= set(options_for("mput"))
 
 
 def test_python_client_offers_the_options_of_the_table():

@@ -34,7 +34,8 @@ def test_reference_lists_every_node_metric_with_its_labels(node_metrics):
 
 
 def test_dashboards_and_alerts_use_only_exported_metrics(node_metrics):
-    assert {re.sub(r"_(bucket|count|sum)$", "", name) for name in metrics_asked_for()} <= node_metrics.keys()
+    used = {re.sub(r"_(bucket|count|sum)$", "", name) for name in metrics_asked_for()}
+    assert set() < used <= node_metrics.keys()
 
 
 @pytest.mark.parametrize(

@@ -54,5 +54,5 @@ def test_failed_lookup_keeps_the_previous_address() -> None:
 
 
 def test_resolved_addresses_are_unique_and_numeric() -> None:
-    assert set(resolve("localhost")) <= {"127.0.0.1", "::1"}
+    assert set() < set(resolve("localhost")) <= {"127.0.0.1", "::1"}
     assert len(resolve("127.0.0.1")) == 1
