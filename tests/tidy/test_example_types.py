@@ -8,8 +8,11 @@ from tests.tidy.tree import CHECKOUT
 
 APPLICATION = """
 from typing import assert_type
-from kvbus import AsyncClient, Client, ClientError, GetReply, PutReply
+from kvbus import AsyncClient, AsyncTransaction, Client, ClientError, GetReply, PutReply
 from kvbus.testing import Cluster
+
+async def count(t: AsyncTransaction) -> int:
+    return len(await t.get("a") or b"")
 
 async def application(cluster: Cluster, client: AsyncClient) -> None:
     assert_type(cluster.client(), Client)
@@ -18,6 +21,10 @@ async def application(cluster: Cluster, client: AsyncClient) -> None:
     assert_type(await client.put_many({}), list[PutReply | ClientError])
     assert_type(cluster.client().collection("a/", list[int]).get(("acme", 7)), list[int] | None)
     assert_type((await client.collection("a/", str).page()).items[0].value, str)
+    assert_type(await client.transact(count), int)
+    assert_type(await client.transact(count, id="1"), int | None)
+    assert_type(await client.transact(count, id="1", result_type=int), int)
+    assert_type(await client.transact(lambda t: t.keyspace), str)
 """
 
 

@@ -54,6 +54,7 @@ from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
 from kvbus.client.api.watch import Watch
 from kvbus.client.collection.view import View
+from kvbus.client.default_options import DefaultOptions
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import Routing
@@ -70,7 +71,7 @@ from kvbus.errors import ClientError
 T = TypeVar("T")
 
 
-class AsyncClient:
+class AsyncClient(DefaultOptions):
     """An asyncio client for one cluster. It is bound to one event loop, either the standard loop or uvloop.
 
     Operations start immediately and return a future, and those on one key take effect in the order of the calls.
@@ -177,16 +178,6 @@ class AsyncClient:
             self._caller.unread.raise_error()
 
     @property
-    def keyspace(self) -> str:
-        """The keyspace of operations that do not name one."""
-        return self._defaults.keyspace
-
-    @property
-    def deadline_ms(self) -> int:
-        """The timeout in milliseconds of operations that do not set one."""
-        return self._defaults.deadline_ms
-
-    @property
     def degraded_writes(self) -> int:
         """See :attr:`Client.degraded_writes`."""
         return self._machine.degraded_writes
@@ -254,21 +245,43 @@ class AsyncClient:
     # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: None = None, **options: Unpack[TransactOptions]
+        self, fn: Callable[[AsyncTransaction], Awaitable[T]], *, id: None = None, **options: Unpack[TransactOptions]
     ) -> T: ...
 
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], Awaitable[T] | T], *, id: Text, **options: Unpack[TransactOptions]
+        self, fn: Callable[[AsyncTransaction], T], *, id: None = None, **options: Unpack[TransactOptions]
+    ) -> T: ...
+
+    @overload
+    async def transact(
+        self, fn: Callable[[AsyncTransaction], Awaitable[T]], *, id: Text, **options: Unpack[TransactOptions]
+    ) -> T | None: ...
+
+    @overload
+    async def transact(
+        self, fn: Callable[[AsyncTransaction], T], *, id: Text, **options: Unpack[TransactOptions]
     ) -> T | None: ...
 
     @overload
     async def transact(
         self,
-        fn: Callable[[AsyncTransaction], Awaitable[T] | T],
+        fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
         id: Text,
         result_type: object,
+        exact: bool = True,
+        **options: Unpack[TransactOptions],
+    ) -> T: ...
+
+    @overload
+    async def transact(
+        self,
+        fn: Callable[[AsyncTransaction], T],
+        *,
+        id: Text,
+        result_type: object,
+        exact: bool = True,
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
@@ -278,6 +291,7 @@ class AsyncClient:
         *,
         id: Text | None = None,
         result_type: object = None,
+        exact: bool = True,
         **options: Unpack[TransactOptions],
     ) -> T | None:
         """Run ``fn`` as a transaction. See :meth:`Client.transact`.
@@ -285,7 +299,7 @@ class AsyncClient:
         ``fn`` receives an :class:`AsyncTransaction`, and must be an async function if it reads. It first runs when you
         await the call.
         """
-        loop = TransactLoop(self._caller, id, result_type, options)
+        loop = TransactLoop(self._caller, id, result_type, exact, options)
         while True:
             result, error = None, None
             try:
@@ -392,6 +406,7 @@ class AsyncClient:
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[T]], T] | None = None,
+        exact: bool = True,
     ) -> AsyncCollection[T]: ...
 
     @overload
@@ -403,6 +418,7 @@ class AsyncClient:
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
     ) -> AsyncCollection[Any]: ...
 
     def collection(
@@ -413,9 +429,10 @@ class AsyncClient:
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
     ) -> AsyncCollection[Any]:
         """Return a typed view of the keys under ``prefix``. See :meth:`Client.collection`."""
-        view = View(prefix, value_type, keyspace or self.keyspace, hash_tag, merge)
+        view = View(prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact)
         return AsyncCollection(self, view)
 
     def scan(

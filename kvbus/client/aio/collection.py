@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
 
 from kvbus.client.api.options import ReadOptions, WriteOptions
+from kvbus.client.api.scan import AsyncEntries
 from kvbus.client.api.transactions import AsyncTransaction
 from kvbus.client.collection.keys import Key, Part
 from kvbus.client.collection.view import Item, ItemChange, Modifier, Page, Pager, TransactionWrites, View
@@ -66,7 +67,7 @@ class AsyncCollection(Generic[T]):
     def items(self, parts: tuple[Part, ...] = (), **options: Unpack[ReadOptions]) -> AsyncIterator[Item[T]]:
         """See :meth:`Collection.items`. Use ``async for``."""
         entries = self._client.scan(self._view.keys.prefix_of(parts), with_values=True, **self._view.options(options))
-        return (self._view.item(entry) async for entry in entries)
+        return _Items(entries, self._view)
 
     def __aiter__(self) -> AsyncIterator[Item[T]]:
         return self.items()
@@ -92,6 +93,19 @@ class AsyncCollectionInTransaction(TransactionWrites[T]):
         """Return the value of ``key``, or None. The transaction commits only if the key has not changed since."""
         stored = await self._get(self._view.keys.encode(key))
         return self._view.decode(key, () if stored is None else [stored])
+
+
+class _Items(AsyncIterator[Item[T]]):
+    """The items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
+
+    def __init__(self, entries: AsyncEntries, view: View[T]) -> None:
+        self._entries, self._view = entries, view
+
+    async def __anext__(self) -> Item[T]:
+        return self._view.item(await anext(self._entries))
+
+    async def aclose(self) -> None:
+        await self._entries.aclose()
 
 
 class AsyncItemChanges(AsyncIterator[ItemChange[T]]):

@@ -12,9 +12,9 @@ from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams
 from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to
 from kvbus.client.api.requests import CallerOptions, Text, TxnValue
 from kvbus.client.failures import InvalidValue
-from kvbus.client.json_codec import JsonCodec
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.replies import GetReply, TxnConflict, TxnReply
+from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.placement.tags import tag_of
 from kvbus.errors import ClientError, Unsupported
 
@@ -188,12 +188,12 @@ class TransactLoop:
     """
 
     def __init__(
-        self, caller: Caller, idempotency_key: Text | None, result_type: object, options: CallerOptions
+        self, caller: Caller, idempotency_key: Text | None, result_type: object, exact: bool, options: CallerOptions
     ) -> None:
         if result_type is not None and idempotency_key is None:
             raise TypeError("result_type stores the result for a repeated call, so it needs id")
         self._caller = caller
-        self._codec = None if result_type is None else _codec_of(result_type)
+        self._codec = None if result_type is None else _codec_of(result_type, exact)
         self._idempotency_key = None if idempotency_key is None else to_bytes(idempotency_key, "id")
         params = resolve_params(caller.defaults, options, TRANSACT_OPTIONS, "transact")
         self.attempt = Attempt(caller, params)

@@ -13,8 +13,8 @@ from kvbus.client.api.transactions import AsyncTransaction, Transaction
 from kvbus.client.api.watch import Change
 from kvbus.client.collection.keys import Key, KeyFormat, Part
 from kvbus.client.failures import InvalidValue, Siblings
-from kvbus.client.json_codec import JsonCodec
 from kvbus.client.replies import ScanEntry
+from kvbus.client.values.json_codec import JsonCodec
 from kvbus.errors import BadRequest
 
 T = TypeVar("T")
@@ -58,10 +58,16 @@ class View(Generic[T]):
     """Converts the keys and values of one collection."""
 
     def __init__(
-        self, prefix: str, value_type: object, keyspace: str, hash_tag: bool, merge: Callable[[list[T]], T] | None
+        self,
+        prefix: str,
+        value_type: object,
+        keyspace: str,
+        hash_tag: bool,
+        merge: Callable[[list[T]], T] | None,
+        exact: bool,
     ) -> None:
         self.keys, self.keyspace = KeyFormat(prefix, hash_tag=hash_tag), keyspace
-        self._codec, self._merge = JsonCodec[T](value_type), merge
+        self._codec, self._merge = JsonCodec[T](value_type, exact), merge
 
     def options(self, options: Mapping[str, object]) -> dict[str, Any]:
         """Return the options for a method of the client."""

@@ -29,6 +29,7 @@ from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text
 from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
 from kvbus.client.collection.view import View
+from kvbus.client.default_options import DefaultOptions
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
@@ -39,7 +40,7 @@ from kvbus.errors import ClientError
 T = TypeVar("T")
 
 
-class BlockingOperations(ABC):
+class BlockingOperations(DefaultOptions, ABC):
     """The base class of blocking clients.
 
     An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
@@ -60,16 +61,6 @@ class BlockingOperations(ABC):
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modify_locks = {os.getpid(): ModifyLocks()}
-
-    @property
-    def keyspace(self) -> str:
-        """The keyspace of operations that do not name one."""
-        return self._defaults.keyspace
-
-    @property
-    def deadline_ms(self) -> int:
-        """The timeout in milliseconds of operations that do not set one."""
-        return self._defaults.deadline_ms
 
     @abstractmethod
     def close(self) -> None:
@@ -318,7 +309,13 @@ class BlockingOperations(ABC):
 
     @overload
     def transact(
-        self, fn: Callable[[Transaction], T], *, id: Text, result_type: object, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[Transaction], T],
+        *,
+        id: Text,
+        result_type: object,
+        exact: bool = True,
+        **options: Unpack[TransactOptions],
     ) -> T: ...
 
     def transact(
@@ -327,6 +324,7 @@ class BlockingOperations(ABC):
         *,
         id: Text | None = None,
         result_type: object = None,
+        exact: bool = True,
         **options: Unpack[TransactOptions],
     ) -> T | None:
         """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
@@ -340,6 +338,7 @@ class BlockingOperations(ABC):
                 hour, the writes are applied only once.
             result_type: The type of the result of ``fn``, as in :meth:`collection`. The result is then stored with the
                 writes, and a repeated call returns it too. This needs ``id``, and the placement ``tags`` or ``one``.
+            exact: Whether a stored result must come back equal, as in :meth:`collection`.
             **options: See :class:`~kvbus.client.api.options.TransactOptions`.
 
         Returns:
@@ -349,11 +348,12 @@ class BlockingOperations(ABC):
 
         Raises:
             TypeError: ``fn`` is a generator or an async function. Nothing was written.
+            InvalidValue: The result does not fit ``result_type``. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
         """
-        loop = TransactLoop(self._caller, id, result_type, options)
+        loop = TransactLoop(self._caller, id, result_type, exact, options)
         while True:
             result, error = None, None
             try:
@@ -562,6 +562,7 @@ class BlockingOperations(ABC):
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[T]], T] | None = None,
+        exact: bool = True,
     ) -> Collection[T]: ...
 
     @overload
@@ -573,6 +574,7 @@ class BlockingOperations(ABC):
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
     ) -> Collection[Any]: ...
 
     def collection(
@@ -583,6 +585,7 @@ class BlockingOperations(ABC):
         keyspace: str | None = None,
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
     ) -> Collection[Any]:
         """Return a typed view of the keys under ``prefix``, whose values are stored as JSON.
 
@@ -593,11 +596,13 @@ class BlockingOperations(ABC):
             hash_tag: Whether the first part of a key is its hash tag. With the placement ``tags``, the keys with the
                 same first part are then sorted, and one transaction can use them.
             merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``.
+            exact: Whether a put raises ``InvalidValue`` if the value would come back different, as an instance of a
+                subclass would, and warns if pydantic masks a secret.
 
         Raises:
             ConfigError: The type needs pydantic, which is not installed.
         """
-        view = View(prefix, value_type, keyspace or self.keyspace, hash_tag, merge)
+        view = View(prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact)
         return Collection(cast("Any", self), view)
 
     def scan(

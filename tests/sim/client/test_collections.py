@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field, RootModel
 
 from kvbus import BadRequest, ConfigError, InvalidValue, Siblings
-from kvbus.client.json_codec import JsonCodec
+from kvbus.client.values.json_codec import JsonCodec
 from tests.programs import output_of
 from tests.sim.worlds import settled_world
 
@@ -280,3 +280,27 @@ async def test_the_asyncio_collection_has_the_same_methods(kvbus_cluster):
         assert (await numbers.get(("a", 2)), await numbers.get_many([("a", 1), "x"])) == (8, [4, None])
         assert (await numbers.page(("a",))).items == [(("a", 1), 4), (("a", 2), 8)]
         assert len([item async for item in numbers]) == 3
+
+
+@pytest.mark.asyncio
+async def test_the_asyncio_listing_continues_after_an_invalid_value(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        numbers = client.collection("n/", int, hash_tag=True)
+        await client.collection("n/", hash_tag=True).put(("a", 1), "one")
+        await numbers.put(("a", 2), 2)
+        items = numbers.items(("a",))
+        with pytest.raises(InvalidValue):
+            await anext(items)
+        assert [item async for item in items] == [(("a", 2), 2)]
+
+
+def test_a_result_that_would_change_is_refused_before_the_commit(client, prefix):
+    def write(t):
+        t.put(f"{prefix}a", "1")
+        return UnboundedLimit(highest=1)
+
+    with pytest.raises(InvalidValue, match="as Limit instead of UnboundedLimit"):
+        client.transact(write, id="1", result_type=Limit)
+    assert not client.exists(f"{prefix}a")
+    assert client.transact(write, id="1", result_type=Limit, exact=False) == UnboundedLimit(highest=1)
+    client.collection(prefix, Limit, exact=False).put("b", UnboundedLimit(highest=1))

@@ -1,0 +1,1 @@
+"""Typed values as JSON, for collections and for the results of transactions."""
