@@ -100,6 +100,8 @@ class Backup:
         # The keyspaces that had the marker of an unfinished restore before they were pinned.
         self._restoring: list[str] = []
         self._has_salvaged = self._has_salvaged_groups = False
+        # The latest survey of a salvage. Each survey waits for the absent members, so later keyspaces reuse it.
+        self._salvage_survey: Survey | None = None
 
     @property
     def has_reached_cluster(self) -> bool:
@@ -184,7 +186,7 @@ class Backup:
         self._begin({name: each for name, each in selected.items() if name not in self._exported})
         for name, keyspace in selected.items():
             if len(self._exported[name]) < self._partitions:
-                yield from self._back_up_partitions(name, keyspace["mode"], survey)
+                survey = yield from self._back_up_partitions(name, keyspace["mode"], survey)
 
     def _find_restores(self, keyspaces: Sequence[str], survey: Survey) -> Procedure[None]:
         """Look for the markers of unfinished restores.
@@ -308,8 +310,11 @@ class Backup:
         )
         return pins, next((pinned.failure for pinned in pins if pinned.failure), "")
 
-    def _back_up_partitions(self, name: str, mode: str, survey: Survey) -> Procedure[None]:
-        """Back up one keyspace, and take each partition from one of its owners."""
+    def _back_up_partitions(self, name: str, mode: str, survey: Survey) -> Procedure[Survey]:
+        """Back up one keyspace, and take each partition from one of its owners.
+
+        Return the latest survey, so that the next keyspace does not wait again for a member that has failed.
+        """
         done, idle_rounds = self._exported[name], 0
         attempts: Counter[tuple[int, str]] = Counter()
         while True:
@@ -328,12 +333,12 @@ class Backup:
                 ]
             )
             if len(done) == self._partitions:
-                return
+                return survey
             idle_rounds = 0 if len(done) > before else idle_rounds + 1
             may_salvage = self._options.allows_stale and survey.replies and offers.keys() <= done.keys()
             if may_salvage and idle_rounds >= self._max_idle_rounds(survey):
-                yield from self._salvage([name], mode, survey)
-                return
+                yield from self._salvage([name], mode, survey, self._salvage_survey)
+                return survey
             if idle_rounds == _ROUNDS:
                 raise self._incomplete(name, next(filter(None, errors), None), survey)
             yield Sleep(_RETRY_SECONDS)
@@ -345,8 +350,13 @@ class Backup:
             return _ROUNDS
         return 0 if self._has_salvaged else _ROUNDS_BEFORE_SALVAGE
 
-    def _salvage(self, keyspaces: Sequence[str], mode: str, survey: Survey) -> Procedure[None]:
-        """Take each unfinished partition of ``keyspaces``, which share their pins, from the node with the best rank."""
+    def _salvage(
+        self, keyspaces: Sequence[str], mode: str, survey: Survey, ranked: Survey | None = None
+    ) -> Procedure[None]:
+        """Take each unfinished partition of ``keyspaces``, which share their pins, from the node with the best rank.
+
+        ``ranked`` is a survey of an earlier salvage, whose ranks the first attempt uses.
+        """
         if unable := [node for node, reply in survey.replies.items() if mode not in reply.get("remains", ())]:
             raise Unsupported(
                 f"some partitions of {', '.join(keyspaces)} have no quorum{survey.missing_replies_text()}, and "
@@ -360,7 +370,9 @@ class Backup:
         for attempt in range(_ATTEMPTS):
             if attempt:
                 yield Sleep(_RETRY_SECONDS)
-            survey = yield from survey_members({"salvage": True}, only=self._options.node)
+            if attempt or ranked is None:
+                ranked = yield from survey_members({"salvage": True}, only=self._options.node)
+            survey = self._salvage_survey = ranked
             if silent := [node for node in survivors if node in survey.errors]:
                 error = NoQuorum(f"{', '.join(silent)} stopped answering during the salvage; run the backup again")
                 continue
@@ -436,7 +448,10 @@ class Backup:
 
     def _export_pages(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
         storing: list[Procedure[None]] = []
-        for keyspace, partition in product(keyspaces, pinned.partitions):
+        empty: set[tuple[str, int]] = set()
+        for keyspace, partition in product(keyspaces, sorted(pinned.partitions)):
+            if (keyspace, partition) in empty:
+                continue
             # A keyspace that is dropped and added again during the backup must not be mixed with its predecessor.
             selector = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
             if self._keyspaces[keyspace].get("typed"):
@@ -457,6 +472,10 @@ class Backup:
                 if reply["after"] is None:
                     break
                 after = reply["after"]
+            # A node of an earlier version does not report empty partitions.
+            for each in reply.get("empty", ()):
+                empty.add((keyspace, each))
+                self._exported[keyspace][each] = _Exported(keyspace, each, each in pinned.stale)
         yield Parallel(storing)
         return None
 

@@ -23,6 +23,7 @@ from kvbus.backup.survey import Survey
 from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
 from kvbus.client import AsyncClient
 from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.backup.page import Page
 from kvbus.core.capabilities import default_capabilities
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import decode_value
@@ -33,6 +34,8 @@ from kvbus.store.disk_reserve import SpaceRequest, space_shortages
 from kvbus.system.byte_text import readable
 
 _PAGES_IN_FLIGHT = 3
+_SMALL_PAGE_KEYS, _SMALL_PAGE_BYTES, _JOINED_PAGES = 128, 1 << 16, 16
+"""Each partition has its own pages, so those of a small keyspace are joined before they are written."""
 _BLOCK_BYTES, _SAMPLED_BLOCKS = 4096, 16
 _AP_OVERHEAD_BYTES, _OVERHEAD_BYTES = 24, 8
 """The approximate size of a record's version and index entries in a table, in mode ``ap`` and in other modes."""
@@ -99,6 +102,25 @@ class Restore:
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]
 
+    def _batches(self) -> Iterator[tuple[int, Target, list[StoredPage]]]:
+        """Yield the number of earlier objects, a target, and objects that are written together."""
+        number = 0
+        for target in self.targets:
+            small = [each for each in target.backup.objects if _is_small(each)]
+            joined = [small[at : at + _JOINED_PAGES] for at in range(0, len(small), _JOINED_PAGES)]
+            for batch in chain(joined, ([each] for each in target.backup.objects if not _is_small(each))):
+                yield number, target, batch
+                number += len(batch)
+
+    def _read(self, batch: Sequence[StoredPage]) -> Page:
+        joined = Page()
+        for page in map(self.repository.read_page, batch):
+            joined.keys += page.keys
+            joined.values += page.values
+            joined.expiries_ms += page.expiries_ms
+            joined.revisions += page.revisions
+        return joined
+
     def _verify(self, survey: Survey, value_bytes: int) -> tuple[list[Target], dict[bool, int]]:
         """Read every object, and check that the cluster can store the selected values.
 
@@ -106,7 +128,7 @@ class Restore:
         for the selected keys with and without compression, except in keyspaces where they may replace existing keys.
         """
         pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
-        size_bytes = {True: 0, False: 0}
+        size_bytes, is_merge = {True: 0, False: 0}, self._marker.is_merge
         with self.track_progress("verifying", "objects") as progress:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
@@ -117,7 +139,7 @@ class Restore:
                     for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
                     if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
                 ]
-                if rows and not (self._marker.is_merge and target.name in survey.keyspaces):
+                if rows and not (is_merge and target.name in survey.keyspaces):
                     mode = survey.keyspaces.get(target.name, {}).get("mode", target.backup.mode)
                     for compresses in size_bytes:
                         size_bytes[compresses] += _table_bytes(rows, mode, compresses=compresses)
@@ -260,12 +282,12 @@ class Restore:
         await with_retries([partial(client.put, MARKER_KEY, marker.encode(), keyspace=name) for name in unmarked])
         with self.track_progress(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
 
-            async def work(queue: Iterator[tuple[int, tuple[Target, StoredPage]]]) -> None:
-                for number, (target, stored) in queue:
+            async def work(queue: Iterator[tuple[int, Target, list[StoredPage]]]) -> None:
+                for number, target, batch in queue:
                     progress(number, len(pages))
-                    await writers[target.name].write(await asyncio.to_thread(self.repository.read_page, stored))
+                    await writers[target.name].write(await asyncio.to_thread(self._read, batch))
 
-            shared = enumerate(pages)
+            shared = self._batches()
             workers = [asyncio.create_task(work(shared)) for _ in range(_PAGES_IN_FLIGHT)]
             try:
                 await asyncio.gather(*workers)
@@ -290,6 +312,10 @@ class Restore:
                 "some keys exceed the cluster's limits, and all other keys were restored; raise the limits, or abandon "
                 "the restore as docs/reference/backups.md describes"
             )
+
+
+def _is_small(stored: StoredPage) -> bool:
+    return stored.keys <= _SMALL_PAGE_KEYS and stored.size_bytes <= _SMALL_PAGE_BYTES
 
 
 def _is_typed(target: Target, survey: Survey) -> bool:

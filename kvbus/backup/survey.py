@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
+from typing import cast
 
 from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, single
 from kvbus.core.capabilities import Capabilities, reported_capabilities
@@ -38,7 +39,7 @@ class Survey:
     @property
     def keyspaces(self) -> Mapping[str, Reply]:
         """The keyspaces in the newest topology, with their ``mode``, ``settings``, ``generation`` and ``rev_base``."""
-        return dict(self._newest.get("keyspaces", {}))
+        return cast("Mapping[str, Reply]", self._newest.get("keyspaces", {}))
 
     def capabilities(self, mode: str) -> Capabilities:
         """Return the capabilities of a mode that is in use."""

@@ -229,7 +229,8 @@ class BackupHandler:
             return
         if reader.is_page_complete:
             pin.exporting = None
-            _reply(call, reader.take_page(), out)
+            empty = pin.empty_after(reader.keyspace, reader.position[1]) if reader.is_exhausted else []
+            _reply(call, {**reader.take_page(), "empty": empty}, out)
 
     def _record_corruption(self, pin: Pin, now: float, out: Effects) -> None:
         assert pin.prepared is not None

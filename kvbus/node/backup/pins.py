@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from heapq import merge
 from math import inf
 
 from kvbus.core.backup.page import Page
-from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace
+from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, Keyspace, after_partition
 from kvbus.core.request import Call
+from kvbus.errors import CorruptionError
 from kvbus.ports.engine import Snapshot
 from kvbus.ports.export import Exporter, Prepared
 
@@ -36,7 +38,7 @@ class PageReader:
         self._records: Iterator[tuple[bytes, bytes]] = snapshot.scan(start, end)
         if newer := sorted(pair for pair in unapplied.items() if start <= pair[0] < end):
             self._records = iter(merge(newer, (pair for pair in self._records if pair[0] not in unapplied)))
-        self._keyspace = keyspace
+        self.keyspace = keyspace
         self.position = keyspace.name, partition, after
         self.is_exhausted = False
         self._page, self._last_key = Page(), after
@@ -63,7 +65,7 @@ class PageReader:
         else:
             self.is_exhausted = True
         if pairs:
-            exporter.add_rows(self._page, self._keyspace, pairs, wall_ms)
+            exporter.add_rows(self._page, self.keyspace, pairs, wall_ms)
             self._last_key = pairs[-1][0][ENGINE_HEAD_BYTES:]
             self._count += len(pairs)
             self._size += size
@@ -105,3 +107,26 @@ class Pin:
     waiting: tuple[Call, float] | None = None
     reader: PageReader | None = None
     exporting: Call | None = None
+
+    def empty_after(self, keyspace: Keyspace, partition: int) -> list[int]:
+        """Return the pin's partitions that follow ``partition``, up to the next one that may have records.
+
+        A keyspace's partitions are adjacent in the engine, so one seek passes any number of empty ones.
+        """
+        assert self.prepared is not None
+        assert self.snapshot is not None
+        partitions = sorted(self.prepared.partitions)
+        first = index = bisect_right(partitions, partition)
+        end = after_partition(keyspace.engine_head(partitions[-1]))
+        while index < len(partitions):
+            start = keyspace.engine_head(partitions[index])
+            try:
+                stored, _ = next(iter(self.snapshot.scan(start, end)), (end, b""))
+            except CorruptionError:
+                # The export of the affected partition reports the error.
+                break
+            key = min([stored, *(each for each in self.unapplied if start <= each)])
+            if key.startswith(start):
+                break
+            index = bisect_left(partitions, key[:ENGINE_HEAD_BYTES], key=keyspace.engine_head)
+        return partitions[first:index]

@@ -19,10 +19,11 @@ from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.siblings import merge
-from tests.sim.backups import back_up, perform
+from tests.sim.backups import back_up, fill, perform
 from tests.sim.redis_gateway import AwaitableClient
 from tests.sim.switches import VALUES, cluster, switch
 from tests.sim.watchers import read, start
+from tests.sim.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica
 
 MIB = 1 << 20
@@ -152,3 +153,12 @@ def test_repeat_with_if_absent_completes_only_partly_restored_siblings():
     assert {key: sorted(client.get(key).values) for key in present} == present
     saved.restore(if_absent=True)
     assert {key: sorted(client.get(key).values) for key in present} == {**present, "partial": values}
+
+
+def test_the_small_pages_of_a_keyspace_are_restored_in_one_batch():
+    world = settled_world(1, partitions=16)
+    rows = fill(world, "default")
+    saved = SavedKeyspace(world)
+    saved.restore("copy")
+    assert saved.client.calls.count("put_many") == 1
+    assert back_up(world, keyspaces=["copy"])[1] == {"copy": rows}
