@@ -18,28 +18,37 @@ if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.collection import AsyncCollection
     from kvbus.client.aio.lock import AsyncLock
+    from kvbus.client.aio.mirror import AsyncMirror
     from kvbus.client.api.lease import lock_value
     from kvbus.client.api.transactions import AsyncTransaction, Transaction
-    from kvbus.client.collection.view import Page
+    from kvbus.client.collection.keys import Key
+    from kvbus.client.collection.view import Entry, Item, ItemChange, Page
     from kvbus.client.failures import InvalidValue, LockLost, LockTimeout, Siblings, Unreachable
     from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.collection import Collection
     from kvbus.client.sync.lock import Lock
+    from kvbus.client.sync.mirror import Mirror
     from kvbus.core.typed.values import TypedValue
 
 __all__ = [
     "AsyncClient",
     "AsyncCollection",
     "AsyncLock",
+    "AsyncMirror",
     "AsyncTransaction",
     "Client",
     "Collection",
+    "Entry",
     "GetReply",
     "InvalidValue",
+    "Item",
+    "ItemChange",
+    "Key",
     "Lock",
     "LockLost",
     "LockTimeout",
+    "Mirror",
     "Page",
     "PutReply",
     "ScanEntry",
@@ -58,6 +67,12 @@ _MODULES = {
     "Client": "kvbus.client.sync.client",
     "AsyncCollection": "kvbus.client.aio.collection",
     "Collection": "kvbus.client.sync.collection",
+    "Entry": "kvbus.client.collection.view",
+    "Item": "kvbus.client.collection.view",
+    "ItemChange": "kvbus.client.collection.view",
+    "Key": "kvbus.client.collection.keys",
+    "AsyncMirror": "kvbus.client.aio.mirror",
+    "Mirror": "kvbus.client.sync.mirror",
     "Page": "kvbus.client.collection.view",
     "InvalidValue": "kvbus.client.failures",
     "GetReply": "kvbus.client.replies",

@@ -1,4 +1,4 @@
-"""The name that a client reports in its ``hello``, and that ``kvbus slowlog`` and ``kvbus hotkeys`` show."""
+"""The names that a client gives its own keys and itself. ``kvbus slowlog`` and ``kvbus hotkeys`` show the latter."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from itertools import count
 
 CLIENT_NAME = "kvbus-python"
 _numbers = count(1)
+RESULT_PREFIX = b"\0kvbus-result/"
+"""``transact`` stores its results under this prefix, in the application's keyspace."""
 
 
 def new_client_name() -> str:

@@ -44,7 +44,10 @@ def narrow_scan(scan: ScanRequest, keyspace: Keyspace, shift: int) -> ScanReques
 
 def _remedy(keyspace: Keyspace) -> str:
     if keyspace.placement == "tags":
-        return "use a prefix that contains a complete {tag}"
+        return (
+            f"keyspace {keyspace.name} has placement tags, so use a prefix that contains a complete {{tag}}, or a "
+            "collection with hash_tag=True"
+        )
     return (
         f"keyspace {keyspace.name} has placement keys, so use one that was added with --placement tags or "
         "--placement one"

@@ -229,6 +229,10 @@ class SimClient(BlockingOperations):
         """Raise :class:`kvbus.errors.ConfigError`, because a lock needs a thread to renew it."""
         raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
 
+    def semaphore(self, *arguments: object, **options: object) -> NoReturn:
+        """Raise :class:`kvbus.errors.ConfigError`, because a permit is a lock."""
+        self.lock()
+
     def start_probe(self, key: str, pause_seconds: float) -> Callable[[], bool]:
         """Read ``key`` in the background until a node responds, as the thread of a real cache backend does.
 

@@ -21,7 +21,10 @@ async def application(cluster: Cluster, client: AsyncClient) -> None:
     assert_type(await client.put_many({}), list[PutReply | ClientError])
     assert_type(cluster.client().collection("a/", list[int]).get(("acme", 7)), list[int] | None)
     assert_type((await client.collection("a/", str).page()).items[0].value, str)
-    assert_type(await client.transact(count), int)
+    assert_type(await client.transact(count, fence=client.semaphore("a", 2, ttl_ms=100)), int)
+    await client.collection("a/", int).put_many({("acme", 7): 1})
+    with cluster.client().collection("a/", int).mirror() as mirror:
+        assert_type(mirror.get("a"), int | None)
     assert_type(await client.transact(count, id="1"), int | None)
     assert_type(await client.transact(count, id="1", result_type=int), int)
     assert_type(await client.transact(lambda t: t.keyspace), str)

@@ -31,7 +31,7 @@ from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
-from kvbus.client.api.lease import lock_settings
+from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify import Merge
@@ -245,22 +245,42 @@ class AsyncClient(DefaultOptions):
     # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], Awaitable[T]], *, id: None = None, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        id: None = None,
+        fence: AsyncLock | None = None,
+        **options: Unpack[TransactOptions],
     ) -> T: ...
 
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], T], *, id: None = None, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[AsyncTransaction], T],
+        *,
+        id: None = None,
+        fence: AsyncLock | None = None,
+        **options: Unpack[TransactOptions],
     ) -> T: ...
 
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], Awaitable[T]], *, id: Text, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        id: Text,
+        fence: AsyncLock | None = None,
+        **options: Unpack[TransactOptions],
     ) -> T | None: ...
 
     @overload
     async def transact(
-        self, fn: Callable[[AsyncTransaction], T], *, id: Text, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[AsyncTransaction], T],
+        *,
+        id: Text,
+        fence: AsyncLock | None = None,
+        **options: Unpack[TransactOptions],
     ) -> T | None: ...
 
     @overload
@@ -271,6 +291,7 @@ class AsyncClient(DefaultOptions):
         id: Text,
         result_type: object,
         exact: bool = True,
+        fence: AsyncLock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
@@ -282,6 +303,7 @@ class AsyncClient(DefaultOptions):
         id: Text,
         result_type: object,
         exact: bool = True,
+        fence: AsyncLock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
@@ -292,6 +314,7 @@ class AsyncClient(DefaultOptions):
         id: Text | None = None,
         result_type: object = None,
         exact: bool = True,
+        fence: AsyncLock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T | None:
         """Run ``fn`` as a transaction. See :meth:`Client.transact`.
@@ -299,7 +322,7 @@ class AsyncClient(DefaultOptions):
         ``fn`` receives an :class:`AsyncTransaction`, and must be an async function if it reads. It first runs when you
         await the call.
         """
-        loop = TransactLoop(self._caller, id, result_type, exact, options)
+        loop = TransactLoop(self._caller, id, result_type, exact, fence, options)
         while True:
             result, error = None, None
             try:
@@ -552,6 +575,20 @@ class AsyncClient(DefaultOptions):
         return AsyncLock(
             self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform
         )
+
+    def semaphore(
+        self,
+        name: Text,
+        size: int,
+        *,
+        ttl_ms: int,
+        timeout_ms: int | None = None,
+        value: Text = b"",
+        keyspace: str | None = None,
+    ) -> AsyncLock:
+        """Create a permit of a semaphore for ``async with``. See :meth:`Client.semaphore`."""
+        settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
+        return AsyncLock(self._caller, with_permits(settings, size), self._perform)
 
     async def close(self) -> None:
         """Stop all watches and close all connections. The client cannot be used afterwards."""

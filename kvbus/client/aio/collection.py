@@ -2,21 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
 
-from kvbus.client.api.options import ReadOptions, WriteOptions
+from kvbus.client.aio.mirror import AsyncMirror
+from kvbus.client.api.options import ReadOptions, TouchOptions, WriteOptions
 from kvbus.client.api.scan import AsyncEntries
 from kvbus.client.api.transactions import AsyncTransaction
 from kvbus.client.collection.keys import Key, Part
-from kvbus.client.collection.view import Item, ItemChange, Modifier, Page, Pager, TransactionWrites, View
-from kvbus.client.replies import PutReply
+from kvbus.client.collection.listing import Listing, Steps
+from kvbus.client.collection.mirror import BEAT_SECONDS
+from kvbus.client.collection.options import ConditionalOptions
+from kvbus.client.collection.view import (
+    ChangeDecoder,
+    Entry,
+    Item,
+    ItemChange,
+    Modifier,
+    NewItems,
+    OnInvalid,
+    Page,
+    TransactionWrites,
+    View,
+    skipped_errors,
+)
+from kvbus.client.failures import InvalidValue, Siblings
+from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.errors import Unsupported
 
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.watch import AsyncChanges
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 
 class AsyncCollection(Generic[T]):
@@ -27,59 +46,177 @@ class AsyncCollection(Generic[T]):
 
     async def get(self, key: Key, **options: Unpack[ReadOptions]) -> T | None:
         """See :meth:`Collection.get`."""
-        reply = await self._client.get(self._stored(key), **self._view.options(options))
+        reply = await self._client.get(self._stored(key), **self._view.options("get", options))
         return self._view.decode(key, reply.values, reply.ctx)
+
+    async def entry(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[T] | None:
+        """See :meth:`Collection.entry`."""
+        reply = await self._client.get(self._stored(key), with_ttl=True, **self._view.options("entry", options))
+        return self._view.entry(key, reply)
 
     async def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> list[T | None]:
         """See :meth:`Collection.get_many`."""
-        keys, view = self._view.key_list(keys), self._view
-        replies = await self._client.get_many(map(self._stored, keys), raise_on_error=True, **view.options(options))
-        return [view.decode(key, reply.values, reply.ctx) for key, reply in zip(keys, replies, strict=True)]
+        keys, passed = self._view.key_list("get", keys), self._view.options("get_many", options)
+        replies = await self._client.get_many(map(self._stored, keys), raise_on_error=True, **passed)
+        return [self._view.decode(key, reply.values, reply.ctx) for key, reply in zip(keys, replies, strict=True)]
 
-    async def put(self, key: Key, value: T, **options: Unpack[WriteOptions]) -> PutReply:
+    async def put(self, key: Key, value: T, **options: Unpack[ConditionalOptions]) -> PutReply:
         """See :meth:`Collection.put`."""
-        return await self._client.put(self._stored(key), self._view.encode(key, value), **self._view.options(options))
+        return await self._write(key, self._view.encode(key, value), options)
 
-    async def delete(self, key: Key, **options: Unpack[WriteOptions]) -> PutReply:
+    async def delete(self, key: Key, **options: Unpack[ConditionalOptions]) -> PutReply:
         """See :meth:`Collection.delete`."""
-        return await self._client.delete(self._stored(key), **self._view.options(options))
+        return await self._write(key, None, options)
+
+    async def put_many(self, items: NewItems[T], **options: Unpack[WriteOptions]) -> list[PutReply]:
+        """See :meth:`Collection.put_many`."""
+        pairs, passed = self._view.encode_many(items), self._view.options("put_many", options)
+        replies: list[PutReply] = await self._client.put_many(pairs, raise_on_error=True, **passed)
+        return replies
+
+    async def delete_many(self, keys: Iterable[Key], **options: Unpack[WriteOptions]) -> list[PutReply]:
+        """See :meth:`Collection.delete_many`."""
+        keys, passed = self._view.key_list("delete", keys), self._view.options("delete_many", options)
+        replies: list[PutReply] = await self._client.delete_many(map(self._stored, keys), raise_on_error=True, **passed)
+        return replies
+
+    async def touch(self, key: Key, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
+        """See :meth:`Collection.touch`."""
+        return await self._client.touch(self._stored(key), ttl_ms, **self._view.options("touch", options))
 
     async def modify(self, key: Key, change: Callable[[T | None], T], **options: Unpack[WriteOptions]) -> T:
         """See :meth:`Collection.modify`. ``change`` is an ordinary function."""
         modifier = Modifier(self._view, key, change)
-        await self._client.modify(self._stored(key), modifier, **self._view.options(options))
+        await self._client.modify(self._stored(key), modifier, **self._view.options("modify", options))
         return modifier.value
 
     async def page(
         self,
         parts: tuple[Part, ...] = (),
         *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
         cursor: str | None = None,
         limit: int = 100,
+        on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
     ) -> Page[T]:
         """See :meth:`Collection.page`."""
-        pager, page = Pager(self._view, parts, cursor, limit), None
-        while page is None:
-            page = pager.add(await self._client.scan_page(**pager.next_scan(), **self._view.options(options)))
-        return page
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        return await self._perform(listing.page(cursor, self._view.options("page", options)))
 
-    def items(self, parts: tuple[Part, ...] = (), **options: Unpack[ReadOptions]) -> AsyncIterator[Item[T]]:
+    def items(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        on_invalid: OnInvalid = "raise",
+        **options: Unpack[ReadOptions],
+    ) -> AsyncIterator[Item[T]]:
         """See :meth:`Collection.items`. Use ``async for``."""
-        entries = self._client.scan(self._view.keys.prefix_of(parts), with_values=True, **self._view.options(options))
-        return _Items(entries, self._view)
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        entries = self._client.scan(with_values=True, **listing.scan_arguments(self._view.options("items", options)))
+        return _Results(entries, listing, listing.item)
 
     def __aiter__(self) -> AsyncIterator[Item[T]]:
         return self.items()
 
-    def watch(self, parts: tuple[Part, ...] = (), **options: Any) -> AsyncItemChanges[T]:
-        """Watch the keys that begin with ``parts``. The options are those of :meth:`AsyncClient.watch`."""
-        view = self._view
-        return AsyncItemChanges(self._client.watch(view.keys.prefix_of(parts), **view.options(options)), view)
+    def keys(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        on_invalid: OnInvalid = "raise",
+        **options: Unpack[ReadOptions],
+    ) -> AsyncIterator[Key]:
+        """See :meth:`Collection.keys`. Use ``async for``."""
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        entries = self._client.scan(**listing.scan_arguments(self._view.options("keys", options)))
+        return _Results(entries, listing, listing.key)
+
+    async def count(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> int:
+        """See :meth:`Collection.count`."""
+        return await self._perform(Listing(self._view, parts, start, end).count(self._view.options("count", options)))
+
+    async def clear(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> DeletedCount:
+        """See :meth:`Collection.clear`."""
+        return await self._perform(Listing(self._view, parts, start, end).clear(self._view.options("clear", options)))
+
+    def watch(
+        self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", **options: Any
+    ) -> AsyncItemChanges[T]:
+        """See :meth:`Collection.watch`."""
+        decoder = ChangeDecoder(self._view, parts, skipped_errors(on_invalid))
+        return AsyncItemChanges(self._client.watch(decoder.prefix, **self._view.options("watch", options)), decoder)
+
+    def mirror(self, parts: tuple[Part, ...] = (), *, wait_for_cluster: bool = False) -> AsyncMirror[T]:
+        """See :meth:`Collection.mirror`. Use ``async with``."""
+        decoder = ChangeDecoder(self._view, parts, (InvalidValue, Siblings))
+        options = self._view.options("watch", {"beat_s": BEAT_SECONDS, "wait_for_cluster": wait_for_cluster})
+        return AsyncMirror(lambda: self._client.watch(decoder.prefix, **options), decoder)
+
+    def hash_tag(self, first_part: Part) -> str:
+        """See :meth:`Collection.hash_tag`."""
+        return self._view.keys.hash_tag_of(first_part)
 
     def within(self, transaction: AsyncTransaction) -> AsyncCollectionInTransaction[T]:
         """See :meth:`Collection.within`."""
         return AsyncCollectionInTransaction(self._view, transaction)
+
+    async def _write(self, key: Key, stored: bytes | None, options: Mapping[str, object]) -> PutReply:
+        write = self._view.write(key, stored, options)
+        try:
+            return cast("PutReply", await write(self._client))
+        except Unsupported as error:
+            if "if_rev" in options:
+                raise Unsupported(f"if_rev needs a CP keyspace ({error.message})", details=error.details) from error
+            raise
+
+    async def _perform(self, steps: Steps[R]) -> R:
+        result = None
+        while True:
+            try:
+                call = steps.send(result)
+            except StopIteration as end:
+                return cast("R", end.value)
+            result = await call(self._client)
+
+
+class _Results(AsyncIterator[R]):
+    """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
+
+    def __init__(self, entries: AsyncEntries, listing: Listing[Any], convert: Callable[[ScanEntry], R | None]) -> None:
+        self._entries, self._listing, self._convert = entries, listing, convert
+
+    async def __anext__(self) -> R:
+        while not self._listing.is_complete:
+            if (result := self._convert(await anext(self._entries))) is not None:
+                return result
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        await self._entries.aclose()
 
 
 class AsyncCollectionInTransaction(TransactionWrites[T]):
@@ -95,27 +232,16 @@ class AsyncCollectionInTransaction(TransactionWrites[T]):
         return self._view.decode(key, () if stored is None else [stored])
 
 
-class _Items(AsyncIterator[Item[T]]):
-    """The items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
-
-    def __init__(self, entries: AsyncEntries, view: View[T]) -> None:
-        self._entries, self._view = entries, view
-
-    async def __anext__(self) -> Item[T]:
-        return self._view.item(await anext(self._entries))
-
-    async def aclose(self) -> None:
-        await self._entries.aclose()
-
-
 class AsyncItemChanges(AsyncIterator[ItemChange[T]]):
     """The changes of a collection's watch. ``async with`` waits until the watch has started."""
 
-    def __init__(self, changes: AsyncChanges, view: View[T]) -> None:
-        self._changes, self._view = changes, view
+    def __init__(self, changes: AsyncChanges, decode: ChangeDecoder[T]) -> None:
+        self._changes, self._decode = changes, decode
 
     async def __anext__(self) -> ItemChange[T]:
-        return self._view.change(await anext(self._changes))
+        while True:
+            if (change := self._decode(await anext(self._changes))) is not None:
+                return change
 
     async def aclose(self) -> None:
         """Stop the watch."""

@@ -3,6 +3,8 @@
 A lock is a key with a TTL in a CP keyspace. A *lease* is one period of holding the lock, from acquisition to release.
 The key's value consists of a random id, a space and the value that the holder publishes. The id lets a client recognise
 its own write after a timeout.
+
+A semaphore is one such key for each of its permits, and a lease takes any key that is free.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import os
 import re
 from logging import getLogger
 from math import ceil, inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import ref
 
 from kvbus.client.api import requests
@@ -40,9 +42,13 @@ _FIRST_POLL_SECONDS = 0.01
 _RETRY_SECONDS = 0.05
 _MIN_REQUEST_SECONDS = 1.0
 """The minimum time allowed for one attempt to acquire the lock, so that even a timeout of 0 can succeed."""
+_MAX_PERMITS = 1024
+"""Each poll of a waiter reads the keys of all permits."""
 _ID_BYTES = 16
 _ID = re.compile(rb"\A[0-9a-f]{32} ")
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported, WrongType)
+_INHERITED = "after a fork, only the process that acquired it holds it"
+_REPLACED = "its key has expired, or was deleted or overwritten"
 _log = getLogger("kvbus.client")
 
 
@@ -59,13 +65,18 @@ def lock_value(stored: bytes | None) -> bytes | None:
 
 
 class LockSettings(NamedTuple):
-    """The validated arguments of ``lock``."""
+    """The validated arguments of ``lock`` or ``semaphore``. Only a semaphore has a ``size``."""
 
     key: bytes
     value: bytes
     ttl_ms: int
     timeout_ms: int | None
     keyspace: str
+    size: int | None = None
+
+    def lock_keys(self) -> list[bytes]:
+        """Return the keys, of which a holder needs one."""
+        return [self.key] if self.size is None else [b"%b/%d" % (self.key, number) for number in range(self.size)]
 
 
 def lock_settings(
@@ -81,6 +92,13 @@ def lock_settings(
     return LockSettings(to_bytes(name, "name"), to_bytes(value, "value"), ttl_ms, timeout_ms, params.keyspace)
 
 
+def with_permits(settings: LockSettings, size: int) -> LockSettings:
+    """Return the settings of a semaphore."""
+    if type(size) is not int or not 1 <= size <= _MAX_PERMITS:
+        raise BadRequest(f"the size of a semaphore must be an integer from 1 to {_MAX_PERMITS}, not {size!r}")
+    return settings._replace(size=size)
+
+
 class Lease:
     """One period of holding a lock. Its procedures must run one at a time, but any thread may call ``seconds_left``.
 
@@ -93,7 +111,11 @@ class Lease:
 
     def __init__(self, caller: Caller, settings: LockSettings, owner: LockState | None = None) -> None:
         self._caller, self._settings, self._clock = caller, settings, caller.clock
-        self._name = f"lock {settings.key.decode(errors='backslashreplace')!r}"
+        kind = "lock" if settings.size is None else "a permit of semaphore"
+        self._name = f"{kind} {settings.key.decode(errors='backslashreplace')!r}"
+        self._keys = settings.lock_keys()
+        # The key that this lease holds, or has last tried to write.
+        self._key = self._keys[0]
         self._ttl_seconds = settings.ttl_ms / 1000
         self.token = 0
         self.loss: str | None = None
@@ -108,11 +130,12 @@ class Lease:
         self._is_active = False
         self._process = os.getpid()
         self._owner = None if owner is None else ref(owner)
-        self._turns = LockTurns() if owner is None else caller.lock_turns
+        # A turn belongs to one holder, but a process may hold several permits of a semaphore at once.
+        self._turns = caller.lock_turns if owner is not None and settings.size is None else LockTurns()
         self._key_id, self._turn, self._acquired_at = (settings.keyspace, settings.key), LockTurn(), inf
-        # The value that the latest poll has found, the time since which polls have found it, and the latest time at
-        # which a poll has found another holder.
-        self._seen: bytes | None = None
+        # The values that the latest poll has found, or None if a key was free, the time since which polls have found
+        # them, and the latest time at which a poll has found another holder.
+        self._seen: list[bytes | None] | None = None
         self._seen_since = self._taken_at = -inf
 
     @property
@@ -123,7 +146,7 @@ class Lease:
     def seconds_left(self) -> float:
         """Return how long the lease is certain to last without a renewal, or 0 if it is not held."""
         if self._is_active and self.is_inherited:
-            self.lose("after a fork, only the process that acquired it holds it")
+            self.lose(_INHERITED)
         if not self._is_active or self.loss is not None:
             return 0.0
         remaining = self._confirmed_at + self._ttl_seconds * _VALID_SHARE - self._clock()
@@ -145,6 +168,21 @@ class Lease:
     def raise_if_lost(self) -> None:
         if self.loss is not None:
             raise LockLost(f"{self._name} was lost: {self.loss}; another client may hold it")
+
+    def fence(self) -> Fence:
+        """Return the condition under which a transaction commits on behalf of this lease."""
+        if not self.token:
+            raise RuntimeError("the lock is not acquired; use it as a fence inside its with block")
+        if self.is_inherited:
+            self.lose(_INHERITED)
+            self.raise_if_lost()
+        return Fence(self, self._settings.keyspace, self._key, self._rev)
+
+    def check_owner(self, stored: bytes | None) -> None:
+        """Raise ``LockLost`` unless ``stored``, the current value of the key, is that of this lease."""
+        if stored != self._stored:
+            self.lose(_REPLACED)
+            self.raise_if_lost()
 
     def acquire(self) -> Procedure[None]:
         """Poll with backoff until the lock is acquired. The caller must run :meth:`release` if this fails."""
@@ -175,23 +213,56 @@ class Lease:
                 failure = error
             remaining = deadline - self._clock()
             if remaining <= 0:
-                reason = failure or "another client holds it"
+                reason = failure or ("another client holds it" if len(self._keys) == 1 else "all permits are taken")
                 raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from failure
             yield Pause(min(remaining, pause * (0.5 + self._caller.random() / 2)))
             pause = min(pause * 2, poll_seconds(self._clock() - self._seen_since))
 
     def _try_to_acquire(self, deadline: float, may_take: bool) -> Procedure[bool]:
-        current = yield from self._get(deadline)
-        if current.rev is None:
+        replies = yield from self._poll(deadline)
+        values = [reply.value for reply in replies.values()]
+        if (seen := None if None in values else values) != self._seen:
+            self._seen, self._seen_since = seen, self._clock()
+        own = [key for key, reply in replies.items() if reply.value in self._written]
+        free = [key for key, reply in replies.items() if reply.value is None]
+        if not (own or free):
+            self._taken_at = self._clock()
+        for key in own or (self._in_order_of_attempts(free) if may_take else ()):
+            self._key = key
+            if (yield from self._take(replies[key], deadline)):
+                return True
+        return False
+
+    def _poll(self, deadline: float) -> Procedure[dict[bytes, Any]]:
+        """Read the keys. A permit whose partition is unavailable is omitted if another one can be taken."""
+        factory, defaults = self._caller.factory, self._caller.defaults
+        outcomes = yield [requests.get(factory, defaults, key, self._options(deadline)) for key in self._keys]
+        errors = [outcome for outcome in outcomes if isinstance(outcome, ClientError)]
+        replies = {
+            key: each for key, each in zip(self._keys, outcomes, strict=True) if not isinstance(each, ClientError)
+        }
+        if any(reply.rev is None for reply in replies.values()):
             raise Unsupported(
                 f"a lock needs a CP keyspace, but {self._settings.keyspace!r} has no revisions, so two clients could "
                 "hold the lock at once; pass the name of a CP keyspace as keyspace="
             )
-        if current.value != self._seen:
-            self._seen, self._seen_since = current.value, self._clock()
+        can_take = any(reply.value is None or reply.value in self._written for reply in replies.values())
+        for error in errors:
+            if isinstance(error, _PERMANENT) or not can_take:
+                raise error
+        return replies
+
+    def _in_order_of_attempts(self, free: list[bytes]) -> list[bytes]:
+        """Begin at a random key, so that waiters seldom collide, unless an earlier write may still reach one."""
+        if len(free) < 2:
+            return free
+        is_pending = self._written and self._key in free
+        first = free.index(self._key) if is_pending else int(self._caller.random() * len(free))
+        return free[first:] + free[:first]
+
+    def _take(self, current: Any, deadline: float) -> Procedure[bool]:
+        """Try to acquire the key, which ``current`` has found free or written by this lease."""
         if current.value is None:
-            if not may_take:
-                return False
             stored = b"%s %s" % (self._caller.random_bytes(_ID_BYTES).hex().encode(), self._settings.value)
             self._written.add(stored)
             sent_at = self._clock()
@@ -205,12 +276,9 @@ class Lease:
                 raise
             self._stored, self._rev = stored, reply.rev
             self._confirm(sent_at)
-        elif current.value in self._written:
+        else:
             self._stored, self._rev = current.value, current.rev
             self._renew_at = -inf
-        else:
-            self._taken_at = self._clock()
-            return False
         self.token = self._rev
         if self.seconds_to_renewal():
             return True
@@ -246,7 +314,7 @@ class Lease:
             if is_extended:
                 self._confirm(sent_at)
             else:
-                self.lose("its key has expired, or was deleted or overwritten")
+                self.lose(_REPLACED)
 
     def release(self) -> Procedure[None]:
         """Delete the key if this lease wrote it. If the cluster does not respond, let the key expire."""
@@ -301,7 +369,7 @@ class Lease:
         return True
 
     def _extend_revision(self, deadline: float) -> Procedure[bool]:
-        factory, defaults, key = self._caller.factory, self._caller.defaults, self._settings.key
+        factory, defaults, key = self._caller.factory, self._caller.defaults, self._key
         options = {**self._options(deadline), "rev": self._rev}
         try:
             reply = yield from reply_to(requests.touch(factory, defaults, key, self._settings.ttl_ms, options))
@@ -316,19 +384,24 @@ class Lease:
         return reply.get("touched") is True
 
     def _get(self, deadline: float) -> Procedure[Any]:
-        return reply_to(
-            requests.get(self._caller.factory, self._caller.defaults, self._settings.key, self._options(deadline))
-        )
+        return reply_to(requests.get(self._caller.factory, self._caller.defaults, self._key, self._options(deadline)))
 
     def _cas(self, value: bytes | None, rev: int, deadline: float) -> Procedure[Any]:
         options = {**self._options(deadline), "ttl_ms": None if value is None else self._settings.ttl_ms}
-        return reply_to(
-            requests.cas(self._caller.factory, self._caller.defaults, self._settings.key, value, rev, options)
-        )
+        return reply_to(requests.cas(self._caller.factory, self._caller.defaults, self._key, value, rev, options))
 
     def _options(self, deadline: float) -> dict[str, object]:
         left_ms = min(self._caller.defaults.deadline_ms, (deadline - self._clock()) * 1000)
         return {"keyspace": self._settings.keyspace, "deadline_ms": max(1, ceil(left_ms))}
+
+
+class Fence(NamedTuple):
+    """A lease's key and the revision that a transaction expects it to have."""
+
+    lease: Lease
+    keyspace: str
+    key: bytes
+    rev: int
 
 
 class LockState:
@@ -341,7 +414,10 @@ class LockState:
 
     @property
     def token(self) -> int:
-        """The fencing token. It is larger than the tokens of all earlier holders, and renewals do not change it."""
+        """The fencing token. It is larger than the tokens of all earlier holders, and renewals do not change it.
+
+        The tokens of different permits of a semaphore are not comparable.
+        """
         if not self._lease.token:
             raise RuntimeError("the lock has no token yet; acquire it first")
         return self._lease.token
@@ -367,3 +443,10 @@ class LockState:
             raise RuntimeError("this lock object is in use and is not reentrant; call client.lock() for each holder")
         self._is_in_use, self._lease = True, Lease(self._caller, self._settings, self)
         return self._lease
+
+
+def fence_of(lock: object) -> Fence:
+    """Return the condition that ``transact(fence=lock)`` adds to its commit."""
+    if not isinstance(lock, LockState):
+        raise TypeError(f"fence must be a lock or a permit, not {type(lock).__name__}")
+    return cast("Lease", vars(lock)["_lease"]).fence()

@@ -8,15 +8,16 @@ from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import Any, cast
 
 from kvbus.client.api import requests
+from kvbus.client.api.lease import Fence, fence_of
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to
 from kvbus.client.api.requests import CallerOptions, Text, TxnValue
 from kvbus.client.failures import InvalidValue
-from kvbus.client.naming import CLIENT_NAME
+from kvbus.client.naming import CLIENT_NAME, RESULT_PREFIX
 from kvbus.client.replies import GetReply, TxnConflict, TxnReply
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.placement.tags import tag_of
-from kvbus.errors import ClientError, Unsupported
+from kvbus.errors import BadRequest, ClientError, Unsupported, WrongType
 
 _FIRST_PAUSE = 4
 """The maximum first backoff, as a multiple of the attempt's duration. It doubles with each attempt."""
@@ -188,7 +189,13 @@ class TransactLoop:
     """
 
     def __init__(
-        self, caller: Caller, idempotency_key: Text | None, result_type: object, exact: bool, options: CallerOptions
+        self,
+        caller: Caller,
+        idempotency_key: Text | None,
+        result_type: object,
+        exact: bool,
+        lock: object,
+        options: CallerOptions,
     ) -> None:
         if result_type is not None and idempotency_key is None:
             raise TypeError("result_type stores the result for a repeated call, so it needs id")
@@ -196,6 +203,12 @@ class TransactLoop:
         self._codec = None if result_type is None else _codec_of(result_type, exact)
         self._idempotency_key = None if idempotency_key is None else to_bytes(idempotency_key, "id")
         params = resolve_params(caller.defaults, options, TRANSACT_OPTIONS, "transact")
+        self._fence = None if lock is None else fence_of(lock)
+        if self._fence is not None and self._fence.keyspace != params.keyspace:
+            raise BadRequest(
+                f"the transaction uses the keyspace {params.keyspace}, but its fence is in {self._fence.keyspace}; "
+                "pass the same keyspace to both"
+            )
         self.attempt = Attempt(caller, params)
         self._deadline = self.attempt.started_at + params.deadline_ms / 1000
         self._attempts = 0
@@ -213,13 +226,15 @@ class TransactLoop:
         attempt = self.attempt
         attempt.has_ended = True
         expect = {key: cast("int", reply.rev) for key, reply in attempt.reads.items()}
+        if self._fence is not None:
+            expect[self._fence.key] = self._fence.rev
         writes = attempt.writes if error is None else {}
         put: dict[bytes, TxnValue] = {
             key: write[0] if key in attempt.kept else write for key, write in writes.items() if write
         }
         delete = [key for key, write in writes.items() if write is None]
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
-        needs_request = writes or len(expect) > 1 or (expect and self._idempotency_key is not None)
+        needs_request = writes or len(expect) > 1 or (expect and (self._idempotency_key is not None or self._fence))
         if needs_request and not isinstance(error, ClientError):
             get = [(yield from self._result_key([*expect, *writes][0]))] if self._codec is not None else []
             if self._codec is not None and writes:
@@ -227,6 +242,8 @@ class TransactLoop:
             options = {"keep_ttl": True} if writes and attempt.kept else {}
             factory, key = self._caller.factory, self._idempotency_key
             (outcome,) = yield [requests.txn(factory, attempt.params, expect, put, delete, get, key, options)]
+            if self._fence is not None and isinstance(outcome, ClientError):
+                yield from self._examine_fence(self._fence, outcome, [*attempt.reads, *writes])
             if isinstance(outcome, TxnConflict):
                 yield Pause(self._backoff(outcome))
                 left_ms = max(1, int((self._deadline - self._caller.clock()) * 1000))
@@ -247,15 +264,38 @@ class TransactLoop:
         self.result = result
         return True
 
+    def _examine_fence(self, fence: Fence, error: ClientError, keys: list[bytes]) -> Procedure[None]:
+        """Raise a more precise error if the fence has made the commit fail."""
+        if isinstance(error, TxnConflict) and error.current[fence.key].rev != fence.rev:
+            # A renewal can change the revision, so only the value identifies the holder.
+            try:
+                current = yield from reply_to(self._caller.factory("get", self.attempt.params, fence.key, None, None))
+            except WrongType:
+                current = GetReply([], None)
+            fence.lease.check_owner(current.value)
+            self._fence = fence._replace(rev=current.rev)
+        elif isinstance(error, BadRequest):
+            placement = yield from self._read_placement()
+            if any(tag_of(placement, key) != tag_of(placement, fence.key) for key in keys):
+                raise BadRequest(
+                    "a fence must be in the transaction's partition; give the lock the hash tag of the transaction's "
+                    "keys, as in lock('{acme}/report') or from a collection's hash_tag(), in a keyspace with the "
+                    f"placement tags ({error.message})"
+                ) from error
+
     def _result_key(self, key: bytes) -> Procedure[bytes]:
         """Return the key for the function's result. Like the id, it depends only on the hash tag of ``key``."""
+        tag = tag_of((yield from self._read_placement()), key)
+        return b"%b{%b}/%b" % (RESULT_PREFIX, tag, self._idempotency_key or b"")
+
+    def _read_placement(self) -> Procedure[str]:
         if self._placement is None:
             # Each call asks again, because a keyspace can be dropped and then added with another placement.
             params = self.attempt.params
             reply = yield from hello(self._caller, CLIENT_NAME, {"deadline_ms": params.deadline_ms})
             keyspaces = cast("Mapping[str, Mapping[str, str]]", reply["keyspaces"])
             self._placement = keyspaces.get(params.keyspace, {}).get("placement", "tags")
-        return b"\0kvbus-result/{%b}/%b" % (tag_of(self._placement, key), self._idempotency_key or b"")
+        return self._placement
 
     def _backoff(self, conflict: TxnConflict) -> float:
         """Return the seconds to wait before the next attempt, or raise the conflict if too little time remains."""

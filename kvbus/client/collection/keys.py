@@ -11,11 +11,11 @@ from typing import cast
 from uuid import UUID
 
 from kvbus.client.failures import InvalidValue
+from kvbus.client.naming import RESULT_PREFIX
 
 Part = str | int | UUID
 Key = str | tuple[Part, ...]
-RESULT_PREFIX = b"\0kvbus-result/"
-"""``transact`` stores its results under this prefix, in the application's keyspace."""
+"""The key of a collection: a string, or a tuple of strings, integers and UUIDs."""
 
 _TERMINATOR = "#"
 _EMPTY, _NEGATIVE, _INTEGER, _UUID = "%", "%D", "%d", "%u"
@@ -52,6 +52,12 @@ class KeyFormat:
         if self._hash_tag and texts:
             texts[0] = f"{{{texts[0]}}}"
         return (self._prefix + "".join(text + _TERMINATOR for text in texts)).encode()
+
+    def hash_tag_of(self, first_part: object) -> str:
+        """Return the hash tag, with its braces, of the keys that begin with ``first_part``."""
+        if not self._hash_tag:
+            raise ValueError("the keys of this collection have no hash tag; pass hash_tag=True to collection()")
+        return f"{{{_encode_part(first_part)}}}"
 
     def decode(self, stored: bytes) -> Key:
         """Return the key that has this stored form.

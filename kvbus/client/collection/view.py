@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, Generic, NamedTuple, TypeVar, cast
-from zlib import crc32
+from logging import getLogger
+from operator import methodcaller
+from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
-from kvbus.client.api.scan import ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, Transaction
 from kvbus.client.api.watch import Change
-from kvbus.client.collection.keys import Key, KeyFormat, Part
+from kvbus.client.caller_warnings import warn_caller
+from kvbus.client.collection.keys import Key, KeyFormat, Part, is_internal
+from kvbus.client.collection.options import ACCEPTED_OPTIONS
 from kvbus.client.failures import InvalidValue, Siblings
-from kvbus.client.replies import ScanEntry
+from kvbus.client.replies import GetReply, ScanEntry
 from kvbus.client.values.json_codec import JsonCodec
-from kvbus.errors import BadRequest
+from kvbus.errors import BadRequest, Unsupported
 
 T = TypeVar("T")
-_MAX_SCAN_KEYS = 1000
+OnInvalid = Literal["raise", "skip"]
+# The keys are ``Key``. A mapping's key type is invariant, so that annotation would reject a ``dict[str, T]``.
+NewItems = Mapping[Any, T] | Iterable[tuple[Key, T]]
+_log = getLogger("kvbus.client")
 
 
 class Item(NamedTuple, Generic[T]):
@@ -26,6 +29,20 @@ class Item(NamedTuple, Generic[T]):
 
     key: Key
     value: T
+
+
+class Entry(NamedTuple, Generic[T]):
+    """A value of a collection with its revision and its TTL.
+
+    Attributes:
+        value: The value.
+        rev: The revision, for use as ``if_rev``. It is None in an AP keyspace.
+        ttl_ms: The remaining TTL in milliseconds, or None if the value does not expire.
+    """
+
+    value: T
+    rev: int | None
+    ttl_ms: int | None
 
 
 class Page(NamedTuple, Generic[T]):
@@ -66,20 +83,47 @@ class View(Generic[T]):
         merge: Callable[[list[T]], T] | None,
         exact: bool,
     ) -> None:
-        self.keys, self.keyspace = KeyFormat(prefix, hash_tag=hash_tag), keyspace
+        self.keys, self.keyspace, self.hash_tag = KeyFormat(prefix, hash_tag=hash_tag), keyspace, hash_tag
         self._codec, self._merge = JsonCodec[T](value_type, exact), merge
+        self._has_warned = False
 
-    def options(self, options: Mapping[str, object]) -> dict[str, Any]:
-        """Return the options for a method of the client."""
+    def options(self, method: str, options: Mapping[str, object]) -> dict[str, Any]:
+        """Return the options that the collection's ``method`` passes to the client."""
         if "keyspace" in options:
             raise TypeError("a collection has one keyspace; pass keyspace to collection()")
+        for name in options:
+            if name not in (accepted := ACCEPTED_OPTIONS[method]):
+                others = ", ".join(sorted(accepted - {"keyspace"}))
+                raise TypeError(f"a collection's {method} takes no option {name!r}; its options are {others}")
         return {**options, "keyspace": self.keyspace}
 
-    def key_list(self, keys: Iterable[Key]) -> list[Key]:
+    def key_list(self, method: str, keys: Iterable[Key]) -> list[Key]:
         """Reject a single key in place of several, because its characters or parts would be taken for keys."""
         if isinstance(keys, str | tuple):
-            raise TypeError(f"get_many() takes a list of keys, not a {type(keys).__name__}; for one key, use get()")
+            raise TypeError(
+                f"{method}_many() takes a list of keys, not a {type(keys).__name__}; for one key, use {method}()"
+            )
         return list(keys)
+
+    def write(self, key: Key, stored: bytes | None, options: Mapping[str, object]) -> Callable[[Any], Any]:
+        """Return a function that makes the client put ``stored``, or delete the key if that is None."""
+        method, stored_key = "delete" if stored is None else "put", self.keys.encode(key)
+        if "if_rev" not in options:
+            values = () if stored is None else (stored,)
+            return methodcaller(method, stored_key, *values, **self.options(method, options))
+        others = dict(options)
+        if (rev := others.pop("if_rev")) is None:
+            raise Unsupported(
+                "if_rev is None, as the rev of an entry is in an AP keyspace; use a CP keyspace, or omit if_rev to "
+                "write unconditionally"
+            )
+        if type(rev) is not int:
+            raise TypeError("if_rev must be an int: the rev of an entry, or 0 for a key that must not exist")
+        return methodcaller("cas", stored_key, stored, rev=rev, **self.options(f"{method} with if_rev", others))
+
+    def encode_many(self, items: NewItems[T]) -> list[tuple[bytes, bytes]]:
+        pairs = cast("Iterable[tuple[Key, T]]", items.items() if isinstance(items, Mapping) else items)
+        return [(self.keys.encode(key), self.encode(key, value)) for key, value in pairs]
 
     def encode(self, key: Key, value: T) -> bytes:
         if value is None:
@@ -100,11 +144,62 @@ class View(Generic[T]):
         # A set or a map has no values, and is reported like a value that is not JSON.
         return Item(key, cast("T", self.decode(key, entry.values or [b""])))
 
-    def change(self, change: Change) -> ItemChange[T]:
+    def entry(self, key: Key, reply: GetReply) -> Entry[T] | None:
+        if not reply.values:
+            return None
+        # A merged value lives as long as any of its siblings.
+        ttl_ms = None if None in reply.ttls_ms else max(cast("list[int]", reply.ttls_ms))
+        return Entry(cast("T", self.decode(key, reply.values, reply.ctx)), reply.rev, ttl_ms)
+
+    def warn_unsorted(self) -> None:
+        """Warn once that a scan has returned the keys of one hash tag out of order."""
+        if not self._has_warned:
+            self._has_warned = True
+            warn_caller(
+                f"hash_tag=True has no effect, and listings are not sorted, because the keyspace {self.keyspace} has "
+                "the placement keys; use a keyspace that was added with --placement tags"
+            )
+
+
+class ChangeDecoder(Generic[T]):
+    """Converts the changes of a watch on ``parts``. ``skipped`` holds the errors that only omit a change."""
+
+    def __init__(
+        self, view: View[T], parts: tuple[Part, ...], skipped: tuple[type[InvalidValue | Siblings], ...]
+    ) -> None:
+        self._view, self.prefix, self._skipped = view, view.keys.prefix_of(parts), skipped
+
+    def __call__(self, change: Change) -> ItemChange[T] | None:
         if change.key is None:
             return ItemChange(None, None)
-        key = self.keys.decode(change.key)
-        return ItemChange(key, self.decode(key, change.values, change.ctx))
+        if is_internal(change.key, self.prefix):
+            return None
+        try:
+            key = self._view.keys.decode(change.key)
+            return ItemChange(key, self._view.decode(key, change.values, change.ctx))
+        except (InvalidValue, Siblings) as error:
+            skip_or_raise(error, self._skipped)
+            return None
+
+
+def skipped_errors(on_invalid: OnInvalid) -> tuple[type[InvalidValue], ...]:
+    """Return the errors that a listing or a watch only logs."""
+    if on_invalid not in ("raise", "skip"):
+        raise ValueError(f"on_invalid must be 'raise' or 'skip', not {on_invalid!r}")
+    return (InvalidValue,) if on_invalid == "skip" else ()
+
+
+def skip_or_raise(error: InvalidValue | Siblings, skipped: tuple[type[InvalidValue | Siblings], ...]) -> None:
+    """Log the error of one key of a listing or a watch if it is among ``skipped``, and raise it otherwise."""
+    if not isinstance(error, skipped):
+        if isinstance(error, InvalidValue):
+            error.add_note('Pass on_invalid="skip" to omit such keys.')
+        raise error
+    # The message of a validation error quotes the value, which does not belong in a log.
+    if isinstance(error, InvalidValue):
+        _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
+    else:
+        _log.warning("skipped a key with siblings. %s", *error.__notes__)
 
 
 class Modifier(Generic[T]):
@@ -118,50 +213,6 @@ class Modifier(Generic[T]):
     def __call__(self, values: list[bytes]) -> bytes:
         self.value = self._change(self._view.decode(self._key, values))
         return self._view.encode(self._key, self.value)
-
-
-class Pager(Generic[T]):
-    """Fills one page from the pages of a scan, which may be short or empty."""
-
-    def __init__(self, view: View[T], parts: tuple[Part, ...], cursor: str | None, limit: int) -> None:
-        if type(limit) is not int or limit < 1:
-            raise ValueError(f"limit must be an integer above 0, not {limit!r}")
-        self._view, self._prefix, self._limit = view, view.keys.prefix_of(parts), limit
-        # A scan can continue from the position of another scan, and would then omit keys. A page's cursor therefore
-        # begins with a checksum of what it lists.
-        self._checksum = crc32(self._prefix, crc32(view.keyspace.encode())).to_bytes(4)
-        self._cursor = None if cursor in (None, "") else self._position_in(cursor)
-        self._items: list[Item[T]] = []
-        self._is_degraded = False
-
-    def _position_in(self, cursor: object) -> bytes:
-        """Return the scan's cursor that a page's cursor contains."""
-        if isinstance(cursor, str):
-            with suppress(ValueError):
-                decoded = b64decode(cursor + "=" * (-len(cursor) % 4), "-_", validate=True)
-                if decoded.startswith(self._checksum) and (position := decoded.removeprefix(self._checksum)):
-                    return position
-        raise BadRequest("cursor must be the cursor of an earlier page of this collection, with the same first parts")
-
-    def next_scan(self) -> dict[str, Any]:
-        """Return the arguments of ``scan_page``. Once the page is full, a scan only looks for a further key."""
-        missing = self._limit - len(self._items)
-        return {
-            "prefix": self._prefix,
-            "cursor": self._cursor,
-            "with_values": missing > 0,
-            "page_keys": min(max(missing, 1), _MAX_SCAN_KEYS),
-        }
-
-    def add(self, scanned: ScanPage) -> Page[T] | None:
-        """Process the result of ``scan_page``, and return the page if it is complete."""
-        self._is_degraded |= scanned.degraded
-        if self._cursor is not None and scanned.entries and len(self._items) >= self._limit:
-            cursor = urlsafe_b64encode(self._checksum + self._cursor).decode().rstrip("=")
-            return Page(self._items, cursor, self._is_degraded)
-        self._items += map(self._view.item, scanned.entries)
-        self._cursor = scanned.cursor
-        return Page(self._items, None, self._is_degraded) if scanned.cursor is None else None
 
 
 class TransactionWrites(Generic[T]):

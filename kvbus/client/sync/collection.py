@@ -2,20 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
 
-from kvbus.client.api.options import ReadOptions, WriteOptions
+from kvbus.client.api.options import ReadOptions, TouchOptions, WriteOptions
+from kvbus.client.api.scan import Entries
 from kvbus.client.api.transactions import Transaction
 from kvbus.client.collection.keys import Key, Part
-from kvbus.client.collection.view import Item, ItemChange, Modifier, Page, Pager, TransactionWrites, View
-from kvbus.client.replies import PutReply
+from kvbus.client.collection.listing import Listing, Steps
+from kvbus.client.collection.mirror import BEAT_SECONDS
+from kvbus.client.collection.options import ConditionalOptions
+from kvbus.client.collection.view import (
+    ChangeDecoder,
+    Entry,
+    Item,
+    ItemChange,
+    Modifier,
+    NewItems,
+    OnInvalid,
+    Page,
+    TransactionWrites,
+    View,
+    skipped_errors,
+)
+from kvbus.client.failures import InvalidValue, Siblings
+from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.client.sync.mirror import Mirror
+from kvbus.errors import Unsupported
 
 if TYPE_CHECKING:
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.watch import Changes
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 
 class Collection(Generic[T]):
@@ -31,26 +51,55 @@ class Collection(Generic[T]):
 
     def get(self, key: Key, **options: Unpack[ReadOptions]) -> T | None:
         """Return the value of ``key``, or None if the key does not exist."""
-        reply = self._client.get(self._stored(key), **self._view.options(options))
+        reply = self._client.get(self._stored(key), **self._view.options("get", options))
         return self._view.decode(key, reply.values, reply.ctx)
+
+    def entry(self, key: Key, **options: Unpack[ReadOptions]) -> Entry[T] | None:
+        """Return the value of ``key`` with its revision and its TTL, or None if the key does not exist."""
+        reply = self._client.get(self._stored(key), with_ttl=True, **self._view.options("entry", options))
+        return self._view.entry(key, reply)
 
     def get_many(self, keys: Iterable[Key], **options: Unpack[ReadOptions]) -> list[T | None]:
         """Return the value of each key, or None if it does not exist. The first error is raised."""
-        keys = self._view.key_list(keys)
-        replies = self._client.get_many(map(self._stored, keys), raise_on_error=True, **self._view.options(options))
+        keys, passed = self._view.key_list("get", keys), self._view.options("get_many", options)
+        replies = self._client.get_many(map(self._stored, keys), raise_on_error=True, **passed)
         return [self._view.decode(key, reply.values, reply.ctx) for key, reply in zip(keys, replies, strict=True)]
+
+    # ``dict(collection)`` needs this method, because ``dict`` treats any object that has ``keys`` as a mapping.
+    def __getitem__(self, key: Key) -> T:
+        """Return the value of ``key``, or raise ``KeyError``."""
+        if (entry := self.entry(key)) is None:
+            raise KeyError(key)
+        return entry.value
 
     def __contains__(self, key: Key) -> bool:
         """Return whether ``key`` exists."""
         return self._client.exists(self._stored(key), keyspace=self._view.keyspace)
 
-    def put(self, key: Key, value: T, **options: Unpack[WriteOptions]) -> PutReply:
-        """Store ``value`` under ``key``."""
-        return self._client.put(self._stored(key), self._view.encode(key, value), **self._view.options(options))
+    def put(self, key: Key, value: T, **options: Unpack[ConditionalOptions]) -> PutReply:
+        """Store ``value`` under ``key``. See :class:`~kvbus.client.collection.options.ConditionalOptions`."""
+        return self._write(key, self._view.encode(key, value), options)
 
-    def delete(self, key: Key, **options: Unpack[WriteOptions]) -> PutReply:
-        """Delete ``key``."""
-        return self._client.delete(self._stored(key), **self._view.options(options))
+    def delete(self, key: Key, **options: Unpack[ConditionalOptions]) -> PutReply:
+        """Delete ``key``. It accepts ``if_rev`` as :meth:`put` does."""
+        return self._write(key, None, options)
+
+    def put_many(self, items: NewItems[T], **options: Unpack[WriteOptions]) -> list[PutReply]:
+        """Store a mapping, or pairs of a key and a value, in one batch. The first error is raised.
+
+        If a value is invalid, nothing is written. Otherwise each key succeeds or fails independently.
+        """
+        passed = self._view.options("put_many", options)
+        return self._client.put_many(self._view.encode_many(items), raise_on_error=True, **passed)
+
+    def delete_many(self, keys: Iterable[Key], **options: Unpack[WriteOptions]) -> list[PutReply]:
+        """Delete several keys in one batch. Each key succeeds or fails independently, and the first error is raised."""
+        keys, passed = self._view.key_list("delete", keys), self._view.options("delete_many", options)
+        return self._client.delete_many(map(self._stored, keys), raise_on_error=True, **passed)
+
+    def touch(self, key: Key, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
+        """Set the TTL of ``key``, and return whether it exists. See :meth:`Client.touch`."""
+        return self._client.touch(self._stored(key), ttl_ms, **self._view.options("touch", options))
 
     def modify(self, key: Key, change: Callable[[T | None], T], **options: Unpack[WriteOptions]) -> T:
         """Replace a value with the result of ``change``, and return that result. See :meth:`Client.modify`.
@@ -62,50 +111,162 @@ class Collection(Generic[T]):
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. Without ``ttl_ms``, the value keeps its TTL.
         """
         modifier = Modifier(self._view, key, change)
-        self._client.modify(self._stored(key), modifier, **self._view.options(options))
+        self._client.modify(self._stored(key), modifier, **self._view.options("modify", options))
         return modifier.value
 
     def page(
         self,
         parts: tuple[Part, ...] = (),
         *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
         cursor: str | None = None,
         limit: int = 100,
+        on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
     ) -> Page[T]:
-        """Return one page of the keys that begin with ``parts``. They are sorted if they share a partition.
+        """Return one page of the keys that begin with ``parts``.
+
+        The keys are sorted if they share a partition, which ``start``, ``end`` and ``reverse`` require. With
+        ``hash_tag``, that needs the placement ``tags`` or ``one``, and the first part. Otherwise it needs ``one``.
 
         Args:
             parts: The first parts of the keys. The default matches all keys.
+            start: The lowest key to return, including its first parts.
+            end: The exclusive upper bound of the keys, including its first parts.
+            reverse: Whether to return the keys in descending order. ``start`` remains the lower bound.
             cursor: The cursor of the previous page. No cursor leads to keys that begin with other parts.
             limit: The number of items in a page.
+            on_invalid: ``"skip"`` logs and omits each key whose value does not fit the type, instead of raising.
             **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each request.
 
         Raises:
-            BadRequest: The cursor is malformed.
+            BadRequest: The keys are not sorted, or the cursor belongs to other parts, bounds or another direction.
         """
-        pager, page = Pager(self._view, parts, cursor, limit), None
-        while page is None:
-            page = pager.add(self._client.scan_page(**pager.next_scan(), **self._view.options(options)))
-        return page
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        return self._perform(listing.page(cursor, self._view.options("page", options)))
 
-    def items(self, parts: tuple[Part, ...] = (), **options: Unpack[ReadOptions]) -> Iterator[Item[T]]:
-        """Iterate over the keys that begin with ``parts``, with their values. ``for`` on the collection yields all."""
-        entries = self._client.scan(self._view.keys.prefix_of(parts), with_values=True, **self._view.options(options))
-        return map(self._view.item, entries)
+    def items(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        on_invalid: OnInvalid = "raise",
+        **options: Unpack[ReadOptions],
+    ) -> Iterator[Item[T]]:
+        """Iterate over keys with their values. ``for`` on the collection yields all of them.
+
+        The arguments are those of :meth:`page`. After ``InvalidValue``, the iteration can continue.
+        """
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        entries = self._client.scan(with_values=True, **listing.scan_arguments(self._view.options("items", options)))
+        return _Results(entries, listing, listing.item)
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.items()
 
-    def watch(self, parts: tuple[Part, ...] = (), **options: Any) -> ItemChanges[T]:
-        """Watch the keys that begin with ``parts``. The options are those of :meth:`Client.watch`."""
-        return ItemChanges(
-            self._client.watch(self._view.keys.prefix_of(parts), **self._view.options(options)), self._view
-        )
+    def keys(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        on_invalid: OnInvalid = "raise",
+        **options: Unpack[ReadOptions],
+    ) -> Iterator[Key]:
+        """Iterate over keys without reading their values. The arguments are those of :meth:`page`."""
+        listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
+        entries = self._client.scan(**listing.scan_arguments(self._view.options("keys", options)))
+        return _Results(entries, listing, listing.key)
+
+    def count(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        **options: Unpack[ReadOptions],
+    ) -> int:
+        """Count keys by scanning them. The arguments are those of :meth:`page`."""
+        return self._perform(Listing(self._view, parts, start, end).count(self._view.options("count", options)))
+
+    def clear(
+        self,
+        parts: tuple[Part, ...] = (),
+        *,
+        start: Key | None = None,
+        end: Key | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> DeletedCount:
+        """Delete the keys that :meth:`keys` would return, and return their number. See :meth:`Client.delete_prefix`.
+
+        The call is not atomic. It leaves keys that no collection can have written.
+        """
+        return self._perform(Listing(self._view, parts, start, end).clear(self._view.options("clear", options)))
+
+    def watch(self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", **options: Any) -> ItemChanges[T]:
+        """Watch the keys that begin with ``parts``.
+
+        ``on_invalid`` is as in :meth:`page`, and the other options are those of :meth:`Client.watch`.
+        """
+        decoder = ChangeDecoder(self._view, parts, skipped_errors(on_invalid))
+        return ItemChanges(self._client.watch(decoder.prefix, **self._view.options("watch", options)), decoder)
+
+    def mirror(self, parts: tuple[Part, ...] = (), *, wait_for_cluster: bool = False) -> Mirror[T]:
+        """Return a local copy of the keys that begin with ``parts``. It is complete when its ``with`` block begins.
+
+        Args:
+            parts: The first parts of the keys. The default matches all keys.
+            wait_for_cluster: Whether the block waits for as long as the cluster is unavailable, instead of raising.
+        """
+        decoder = ChangeDecoder(self._view, parts, (InvalidValue, Siblings))
+        options = self._view.options("watch", {"beat_s": BEAT_SECONDS, "wait_for_cluster": wait_for_cluster})
+        return Mirror(lambda: self._client.watch(decoder.prefix, **options), decoder)
+
+    def hash_tag(self, first_part: Part) -> str:
+        """Return the hash tag of the keys with this first part, such as ``{acme}``, for the name of a ``fence``."""
+        return self._view.keys.hash_tag_of(first_part)
 
     def within(self, transaction: Transaction) -> CollectionInTransaction[T]:
         """Return the collection as the function of :meth:`Client.transact` reads and writes it."""
         return CollectionInTransaction(self._view, transaction)
+
+    def _write(self, key: Key, stored: bytes | None, options: Mapping[str, object]) -> PutReply:
+        write = self._view.write(key, stored, options)
+        try:
+            return cast("PutReply", write(self._client))
+        except Unsupported as error:
+            if "if_rev" in options:
+                raise Unsupported(f"if_rev needs a CP keyspace ({error.message})", details=error.details) from error
+            raise
+
+    def _perform(self, steps: Steps[R]) -> R:
+        result = None
+        while True:
+            try:
+                call = steps.send(result)
+            except StopIteration as end:
+                return cast("R", end.value)
+            result = call(self._client)
+
+
+class _Results(Iterator[R]):
+    """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
+
+    def __init__(self, entries: Entries, listing: Listing[Any], convert: Callable[[ScanEntry], R | None]) -> None:
+        self._entries, self._listing, self._convert = entries, listing, convert
+
+    def __next__(self) -> R:
+        while not self._listing.is_complete:
+            if (result := self._convert(next(self._entries))) is not None:
+                return result
+        raise StopIteration
 
 
 class CollectionInTransaction(TransactionWrites[T]):
@@ -124,11 +285,13 @@ class CollectionInTransaction(TransactionWrites[T]):
 class ItemChanges(Iterator[ItemChange[T]]):
     """The changes of a collection's watch. After an invalid value, the iteration can continue."""
 
-    def __init__(self, changes: Changes, view: View[T]) -> None:
-        self._changes, self._view = changes, view
+    def __init__(self, changes: Changes, decode: ChangeDecoder[T]) -> None:
+        self._changes, self._decode = changes, decode
 
     def __next__(self) -> ItemChange[T]:
-        return self._view.change(next(self._changes))
+        while True:
+            if (change := self._decode(next(self._changes))) is not None:
+                return change
 
     def close(self) -> None:
         """Stop the watch."""

@@ -10,6 +10,7 @@ from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
+from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
@@ -34,6 +35,7 @@ from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.collection import Collection
+from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -302,10 +304,19 @@ class BlockingOperations(DefaultOptions, ABC):
         )
 
     @overload
-    def transact(self, fn: Callable[[Transaction], T], *, id: None = None, **options: Unpack[TransactOptions]) -> T: ...
+    def transact(
+        self,
+        fn: Callable[[Transaction], T],
+        *,
+        id: None = None,
+        fence: Lock | None = None,
+        **options: Unpack[TransactOptions],
+    ) -> T: ...
 
     @overload
-    def transact(self, fn: Callable[[Transaction], T], *, id: Text, **options: Unpack[TransactOptions]) -> T | None: ...
+    def transact(
+        self, fn: Callable[[Transaction], T], *, id: Text, fence: Lock | None = None, **options: Unpack[TransactOptions]
+    ) -> T | None: ...
 
     @overload
     def transact(
@@ -315,6 +326,7 @@ class BlockingOperations(DefaultOptions, ABC):
         id: Text,
         result_type: object,
         exact: bool = True,
+        fence: Lock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
@@ -325,6 +337,7 @@ class BlockingOperations(DefaultOptions, ABC):
         id: Text | None = None,
         result_type: object = None,
         exact: bool = True,
+        fence: Lock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T | None:
         """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
@@ -339,6 +352,8 @@ class BlockingOperations(DefaultOptions, ABC):
             result_type: The type of the result of ``fn``, as in :meth:`collection`. The result is then stored with the
                 writes, and a repeated call returns it too. This needs ``id``, and the placement ``tags`` or ``one``.
             exact: Whether a stored result must come back equal, as in :meth:`collection`.
+            fence: An acquired lock or permit. The transaction commits only while the cluster still records that holder.
+                The lock must have the keyspace and the hash tag of the transaction's keys.
             **options: See :class:`~kvbus.client.api.options.TransactOptions`.
 
         Returns:
@@ -349,11 +364,12 @@ class BlockingOperations(DefaultOptions, ABC):
         Raises:
             TypeError: ``fn`` is a generator or an async function. Nothing was written.
             InvalidValue: The result does not fit ``result_type``. Nothing was written.
+            LockLost: The lock ``fence`` has expired, was released or has another holder. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
         """
-        loop = TransactLoop(self._caller, id, result_type, exact, options)
+        loop = TransactLoop(self._caller, id, result_type, exact, fence, options)
         while True:
             result, error = None, None
             try:
@@ -604,6 +620,34 @@ class BlockingOperations(DefaultOptions, ABC):
         """
         view = View(prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact)
         return Collection(cast("Any", self), view)
+
+    def semaphore(
+        self,
+        name: Text,
+        size: int,
+        *,
+        ttl_ms: int,
+        timeout_ms: int | None = None,
+        value: Text = b"",
+        keyspace: str | None = None,
+    ) -> Lock:
+        """Create a :class:`kvbus.Lock` that up to ``size`` holders can have at once (CP keyspaces only).
+
+        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Waiters are not served in any order.
+
+        Args:
+            name: The semaphore's name. A ``str`` is encoded as UTF-8.
+            size: The number of permits, at most 1024. All users of the semaphore must pass the same size.
+            ttl_ms: The time in milliseconds after which a permit expires if its holder stops renewing it.
+            timeout_ms: The longest wait for a permit in milliseconds. None waits indefinitely, and 0 tries once.
+            value: A value that others can read with :func:`kvbus.lock_value`.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            A permit, which is not acquired yet. ``with`` acquires and releases it.
+        """
+        settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
+        return Lock(self._caller, with_permits(settings, size), self._perform)
 
     def scan(
         self,

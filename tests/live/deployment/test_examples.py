@@ -38,7 +38,7 @@ def run(*arguments, folder):
     return result.stdout
 
 
-@pytest.mark.parametrize("name", ["cart.py", "bank_transfer.py"])
+@pytest.mark.parametrize("name", ["cart.py", "bank_transfer.py", "feature_flags.py"])
 def test_program_prints_what_the_readme_shows_also_when_it_runs_again(programs, name):
     shown = README.partition(f"$ python examples/{name}\n")[2].partition("```")[0]
     assert [run(name, folder=programs), run(name, folder=programs)] == [shown, shown]
@@ -86,6 +86,10 @@ def test_billing_test_fails_only_without_the_fencing_token(programs):
     assert re.search(r"FAILED \S+-buggy\]", output)
     assert "assert [1, 1] in" in output
     assert "1 passed" in run("-m", "pytest", "-q", "test_billing.py", "-k", "fenced", folder=programs)
+
+
+def test_feature_flags_pass_under_random_faults(programs):
+    assert "10 passed" in run("-m", "pytest", "-q", "test_feature_flags.py", "--kvbus-seeds", "1-10", folder=programs)
 
 
 def test_each_example_is_short_and_listed():

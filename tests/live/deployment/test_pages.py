@@ -93,9 +93,10 @@ def test_configuration_recipe_follows_puts_and_deletes(addresses: list[str]) -> 
     with Client(addresses, keyspace="bank") as client:
         client.put("config/rate", "10")
         with recipe(addresses, 'collection("config/")') as output:
-            assert output.readline() == "the settings are now {'rate': 10}\n"
+            assert output.readline() == "the rate is 10\n"
+            client.put("config/mode", "fast")  # This value is not JSON.
             client.delete("config/rate")
-            assert output.readline() == "the settings are now {'rate': None}\n"
+            assert next(line for line in output if line != "the rate is 10\n") == "the rate is 100\n"
 
 
 def test_election_recipe_leads_again_after_losing_the_lock(addresses: list[str]) -> None:

@@ -104,6 +104,7 @@ def test_values_are_stored_as_json(client, prefix, kind, value, stored):
     values.put("a", value, ttl_ms=60_000)
     assert json.loads(client.get(f"{prefix}a").value) == stored
     assert (values.get("a"), values.get_many(["b", "a"]), list(values)) == (value, [None, value], [("a", value)])
+    assert dict(values) == {"a": value}
     values.delete("a")
     assert values.get("a") is None
 
@@ -175,6 +176,7 @@ def test_siblings_raise_unless_the_collection_merges_them(client, prefix):
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
+@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
     keys=st.sets(st.tuples(st.sampled_from(["a", "ab", "a#", ""]), st.integers(-20, 20)), max_size=24),
@@ -203,6 +205,7 @@ def test_paging_returns_every_key_once(client, keyspace, keys, deleted, limit, h
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
+@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 def test_no_cursor_leads_to_the_keys_of_another_tenant(client, prefix, keyspace):
     numbers = client.collection(prefix, int, keyspace=keyspace, hash_tag=True)
     for key in [(tenant, number) for tenant in "abc" for number in range(4)]:
@@ -229,6 +232,9 @@ def test_cursor_of_another_listing_is_refused(client, prefix):
     ):
         with pytest.raises(BadRequest, match="cursor of an earlier page"):
             collection.page(parts, cursor=wrong)
+    for order in ({"reverse": True}, {"start": ("a", 0)}, {"end": ("a", 9)}):
+        with pytest.raises(BadRequest, match="cursor of an earlier page"):
+            numbers.page(("a",), cursor=cursor, **order)
 
 
 def test_mistakes_are_refused_with_the_remedy(client, prefix):
@@ -236,6 +242,16 @@ def test_mistakes_are_refused_with_the_remedy(client, prefix):
     for error, remedy, call in [
         (TypeError, r"such as \('acme',\)", lambda: numbers.page("acme")),
         (TypeError, "use get", lambda: numbers.get_many(("acme", 7))),
+        (TypeError, "use delete", lambda: numbers.delete_many("acme")),
+        (TypeError, "no option 'with_values'", lambda: numbers.page(with_values=False)),
+        (TypeError, "no option 'ttl_ms'", lambda: numbers.clear(ttl_ms=1)),
+        (TypeError, "no option 'if_rev'", lambda: numbers.put_many({"a": 1}, if_rev=0)),
+        (TypeError, "with if_rev takes no option 'w'", lambda: numbers.put("a", 1, if_rev=0, w=2)),
+        (TypeError, "if_rev must be an int", lambda: numbers.delete("a", if_rev="7")),
+        (ValueError, "whole key that begins with", lambda: numbers.keys(("acme",), start=(100,))),
+        (ValueError, "'raise' or 'skip'", lambda: numbers.items(on_invalid="ignore")),
+        (ValueError, "use items", lambda: numbers.page(limit=None)),
+        (ValueError, "would delete every key", client.collection("").clear),
         (TypeError, "to collection", lambda: numbers.get("a", keyspace="other")),
         (ValueError, "above 0", lambda: numbers.page(limit=0)),
         (ValueError, "omit hash_tag", lambda: client.collection("{a}/", hash_tag=True)),
@@ -304,3 +320,52 @@ def test_a_result_that_would_change_is_refused_before_the_commit(client, prefix)
     assert not client.exists(f"{prefix}a")
     assert client.transact(write, id="1", result_type=Limit, exact=False) == UnboundedLimit(highest=1)
     client.collection(prefix, Limit, exact=False).put("b", UnboundedLimit(highest=1))
+
+
+def test_bounds_apply_to_string_keys(client, prefix):
+    users = client.collection(prefix, int, keyspace="cp-one")
+    users.put_many(dict.fromkeys(["anna", "m", "mia", "tom"], 1))
+    assert [key for key, _ in users.page(start="m").items] == ["m", "mia", "tom"]
+    assert list(users.keys(end="m")) == ["anna"]
+
+
+def test_a_hash_tag_without_effect_causes_one_warning(client, prefix):
+    log = client.collection(prefix, int, keyspace="cp-keys", hash_tag=True)
+    log.put_many({("acme", number): number for number in range(12)})
+    with pytest.warns(UserWarning, match="cp-keys has the placement keys") as caught:
+        assert len(log.page(("acme",)).items) == len(list(log.keys(("acme",)))) == 12
+    assert [each.filename for each in caught] == [__file__]
+
+
+def test_listings_can_skip_invalid_values_and_foreign_keys(client, prefix, caplog):
+    numbers = client.collection(prefix, int, keyspace="cp-one")
+    numbers.put_many(dict.fromkeys("acde", 1))
+    client.put_many({f"{prefix}b": "private", f"{prefix}c c": "1"}, keyspace="cp-one", raise_on_error=True)
+    with pytest.raises(InvalidValue, match='on_invalid="skip"'):
+        numbers.page()
+    first = numbers.page(limit=3, on_invalid="skip")
+    assert [key for key, _ in first.items + numbers.page(cursor=first.cursor).items] == list("acde")
+    assert [key for key, _ in numbers.items(limit=3, on_invalid="skip")] == list("acd")
+    assert [text in caplog.text for text in ("'b'", "c c", "private")] == [True, True, False]
+    assert (list(numbers.keys(on_invalid="skip")), numbers.count(), numbers.clear()) == (list("abcde"), 5, 5)
+    assert [entry.key for entry in client.scan(prefix, keyspace="cp-one")] == [f"{prefix}c c".encode()]
+
+
+def test_a_batch_with_an_invalid_value_writes_nothing(client, prefix):
+    numbers = client.collection(prefix, int)
+    with pytest.raises(InvalidValue, match="key 'b'"):
+        numbers.put_many({"a": 1, "b": "two"})
+    assert numbers.count() == 0
+
+
+@pytest.mark.asyncio
+async def test_a_collection_without_a_prefix_omits_the_results_of_transactions(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        everything = client.collection("", int)
+        await client.transact(lambda t: everything.within(t).put("a", 1) or 2, id="1", result_type=int)
+        assert len([entry async for entry in client.scan()]) == 2
+        assert (await everything.page()).items == [item async for item in everything] == [("a", 1)]
+        assert ([key async for key in everything.keys(())], await everything.count()) == (["a"], 1)
+        await client.put("b", "two")
+        async with everything.watch(on_invalid="skip") as changes:
+            assert [await anext(changes), await anext(changes)] == [("a", 1), (None, None)]

@@ -1,0 +1,176 @@
+"""The calls of a collection that cover a range of keys. They perform no I/O.
+
+A call that needs several requests is a generator. It yields functions that each call one public method of the client,
+and the blocking or the asyncio collection sends back their results.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, urlsafe_b64encode
+from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
+from operator import methodcaller
+from typing import Any, Generic, TypeVar
+from zlib import crc32
+
+from kvbus.client.api.scan import ScanPage
+from kvbus.client.collection.keys import Key, Part, is_internal
+from kvbus.client.collection.view import Item, OnInvalid, Page, View, skip_or_raise, skipped_errors
+from kvbus.client.failures import InvalidValue
+from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.errors import BadRequest
+
+T = TypeVar("T")
+R = TypeVar("R")
+Steps = Generator[Callable[[Any], Any], Any, R]
+_MAX_SCAN_KEYS = 1000
+
+
+class Listing(Generic[T]):
+    """One pass over the keys that begin with ``parts`` and lie between ``start`` and ``end``.
+
+    Attributes:
+        is_complete: Whether :meth:`key` or :meth:`item` has returned ``limit`` results.
+    """
+
+    def __init__(
+        self,
+        view: View[T],
+        parts: tuple[Part, ...],
+        start: Key | None,
+        end: Key | None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+        on_invalid: OnInvalid = "raise",
+    ) -> None:
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise ValueError(f"limit must be an integer above 0, not {limit!r}")
+        self._view, self._prefix, self._skipped = view, view.keys.prefix_of(parts), skipped_errors(on_invalid)
+        self._order = _order(view, parts, start, end, reverse)
+        self._reverse, self._expects_order = reverse, view.hash_tag and bool(parts)
+        self._previous: bytes | None = None
+        self._missing = limit
+        self.is_complete = False
+
+    def scan_arguments(self, options: Mapping[str, object]) -> dict[str, Any]:
+        """Return the arguments of the client's ``scan`` or ``scan_page``."""
+        page_keys = min(self._missing or _MAX_SCAN_KEYS, _MAX_SCAN_KEYS)
+        return {"prefix": self._prefix, "page_keys": page_keys, **self._order, **options}
+
+    def key(self, entry: ScanEntry) -> Key | None:
+        """Return the key of a scan's entry, or None to omit it."""
+        return self._convert(entry, lambda entry: self._view.keys.decode(entry.key))
+
+    def item(self, entry: ScanEntry) -> Item[T] | None:
+        """Return the key and the value of a scan's entry, or None to omit it."""
+        return self._convert(entry, self._view.item)
+
+    def _convert(self, entry: ScanEntry, decode: Callable[[ScanEntry], R]) -> R | None:
+        if self._expects_order:
+            if self._previous is not None and (entry.key > self._previous) == self._reverse:
+                self._view.warn_unsorted()
+            self._previous = entry.key
+        if is_internal(entry.key, self._prefix):
+            return None
+        try:
+            result = decode(entry)
+        except InvalidValue as error:
+            skip_or_raise(error, self._skipped)
+            return None
+        if self._missing is not None:
+            self._missing -= 1
+            self.is_complete = not self._missing
+        return result
+
+    def page(self, cursor: str | None, options: Mapping[str, object]) -> Steps[Page[T]]:
+        """Fill one page from the pages of a scan, which may be short or empty."""
+        if self._missing is None:
+            raise ValueError("limit must be an integer above 0; to list all keys, use items()")
+        # A scan can continue from the position of another scan, and would then omit keys. A page's cursor therefore
+        # begins with a checksum of what it lists.
+        listed = self._view.keyspace.encode() + self._prefix + (repr(self._order).encode() if self._order else b"")
+        checksum = crc32(listed).to_bytes(4)
+        position = None if cursor in (None, "") else _position_in(cursor, checksum)
+        items, is_degraded = list[Item[T]](), False
+        while True:
+            # Once the page is full, a scan only looks for a further key.
+            more = {"page_keys": 1} if self.is_complete else {"with_values": True}
+            scanned: ScanPage = yield methodcaller("scan_page", **self.scan_arguments(options) | more, cursor=position)
+            is_degraded |= scanned.degraded
+            if position is not None and scanned.entries and self.is_complete:
+                return Page(items, urlsafe_b64encode(checksum + position).decode().rstrip("="), is_degraded)
+            items += filter(None, map(self.item, scanned.entries))
+            if (position := scanned.cursor) is None:
+                return Page(items, None, is_degraded)
+
+    def count(self, options: Mapping[str, object]) -> Steps[int]:
+        count, position = 0, None
+        while True:
+            scanned: ScanPage = yield methodcaller("scan_page", **self.scan_arguments(options), cursor=position)
+            count += len(self._own_keys(scanned))
+            if (position := scanned.cursor) is None:
+                return count
+
+    def clear(self, options: Mapping[str, object]) -> Steps[DeletedCount]:
+        if not (self._prefix or self._order):
+            raise ValueError("the prefix is empty, so clear() would delete every key; pass parts, or drop the keyspace")
+        scan = self.scan_arguments({name: options.get(name) for name in ("keyspace", "deadline_ms")})
+        count, position, is_degraded = 0, None, False
+        while True:
+            scanned: ScanPage = yield methodcaller("scan_page", **scan, cursor=position)
+            keys = self._own_keys(scanned)
+            replies: list[PutReply] = yield methodcaller("delete_many", keys, raise_on_error=True, **options)
+            count += len(keys)
+            is_degraded |= scanned.degraded or any(reply.degraded for reply in replies)
+            if (position := scanned.cursor) is None:
+                deleted = DeletedCount(count)
+                deleted.degraded = is_degraded
+                return deleted
+
+    def _own_keys(self, scanned: ScanPage) -> list[bytes]:
+        """Return the stored keys of a page, except those that the collection cannot have written."""
+        own: list[bytes] = []
+        for entry in scanned.entries:
+            with suppress(InvalidValue):
+                self._view.keys.decode(entry.key)
+                own.append(entry.key)
+        return own
+
+
+def _order(
+    view: View[T], parts: tuple[Part, ...], start: Key | None, end: Key | None, reverse: bool
+) -> dict[str, bytes | bool]:
+    """Return the arguments of a scan that need sorted keys. A node refuses them if the placement does not sort."""
+    if type(reverse) is not bool:
+        raise TypeError(f"reverse must be a bool, not {type(reverse).__name__}")
+    order: dict[str, bytes | bool] = {"reverse": True} if reverse else {}
+    for name, bound in (("start", start), ("end", end)):
+        if bound is not None:
+            order[name] = view.keys.encode(bound)
+            if parts and bound[: len(parts)] != parts:
+                raise ValueError(f"{name} must be a whole key that begins with {parts!r}, not {bound!r}")
+    # The closing brace sorts after the letters, so even the placement ``one`` would put "ab" before "a".
+    if order and view.hash_tag and not parts and not _share_first_part(start, end):
+        raise BadRequest(
+            "start, end and reverse need sorted keys; with hash_tag=True, a placement sorts only the keys that have "
+            "the same first part, so pass that part, as in page(('acme',), reverse=True)"
+        )
+    return order
+
+
+def _share_first_part(start: Key | None, end: Key | None) -> bool:
+    return isinstance(start, tuple) and isinstance(end, tuple) and start[0] == end[0]
+
+
+def _position_in(cursor: object, checksum: bytes) -> bytes:
+    """Return the scan's cursor that a page's cursor contains."""
+    if isinstance(cursor, str):
+        with suppress(ValueError):
+            decoded = b64decode(cursor + "=" * (-len(cursor) % 4), "-_", validate=True)
+            if decoded.startswith(checksum) and (position := decoded.removeprefix(checksum)):
+                return position
+    raise BadRequest(
+        "cursor must be the cursor of an earlier page of this collection, with the same first parts, bounds and "
+        "direction"
+    )

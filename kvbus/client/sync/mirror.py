@@ -1,0 +1,56 @@
+"""The mirror of the blocking client. A background thread keeps it current."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from threading import Thread
+from time import monotonic
+from typing import Self, TypeVar
+
+from kvbus.client.collection.mirror import MirrorState
+from kvbus.client.collection.view import ChangeDecoder
+from kvbus.client.sync.watch import Changes
+
+T = TypeVar("T")
+
+
+class Mirror(MirrorState[T]):
+    """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
+
+    Reading it sends no request. During an outage it keeps its last state, and ``age_ms`` grows. If a key gets an
+    invalid value, or siblings without a ``merge`` function, the mirror logs that and keeps the key's previous value. If
+    its watch stops for good, as after a keyspace was dropped, every read raises ``RuntimeError``.
+    """
+
+    def __init__(self, watch: Callable[[], Changes], decode: ChangeDecoder[T]) -> None:
+        super().__init__(decode)
+        self._watch = watch
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> Self:
+        self._reset(monotonic)
+        with ExitStack() as cleanup:
+            changes = cleanup.enter_context(self._watch())
+            if not any(map(self._apply, changes)):
+                raise RuntimeError("the client is closed; open a new one")
+            follower = Thread(target=self._follow, args=(changes,), name="kvbus-mirror", daemon=True)
+            follower.start()
+            cleanup.callback(follower.join)
+            cleanup.callback(changes.close)
+            self._process, self._cleanup = os.getpid(), cleanup.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process = None
+        self._cleanup.close()
+
+    def _follow(self, changes: Changes) -> None:
+        try:
+            for change in changes:
+                self._apply(change)
+        except Exception as error:
+            self._fail(error)
+        else:
+            self._on_watch_closed()

@@ -1,0 +1,98 @@
+"""A mirror is a local copy of a collection. The tests with random faults accept ``--kvbus-seeds``."""
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from kvbus import ClientError
+from kvbus.client.collection.mirror import MirrorState
+
+pytestmark = [
+    pytest.mark.asyncio,
+    pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "tags"}}),
+]
+CATCH_UP_SECONDS = 8
+
+
+async def mirror_and_store_after_faults(cluster, keyspace):
+    async def write(numbers):
+        for _ in range(20):
+            key = "acme", random.randrange(12)
+            with suppress(ClientError):
+                await (numbers.delete(key) if random.random() < 0.4 else numbers.put(key, random.randrange(100)))
+            await asyncio.sleep(random.uniform(0, 0.5))
+
+    async with cluster.async_client("n1") as first, cluster.async_client("n2") as second:
+        collections = [
+            each.collection("n/", int, keyspace=keyspace, hash_tag=True, merge=max) for each in (first, second)
+        ]
+        await collections[0].put_many({("acme", number): 0 for number in range(12)} | {("acme2", 0): 0})
+        async with collections[0].mirror(("acme",)) as mirror:
+            with cluster.random_faults():
+                await asyncio.gather(*map(write, collections))
+            cluster.wait_converged()
+            await asyncio.sleep(CATCH_UP_SECONDS)
+            return mirror.copy(), {key: value async for key, value in collections[1].items(("acme",))}
+
+
+@pytest.mark.parametrize("keyspace", ["default", "shop"])
+@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
+async def test_a_mirror_equals_the_store_after_the_faults_end(kvbus_cluster, keyspace):
+    mirrored, stored = await mirror_and_store_after_faults(kvbus_cluster, keyspace)
+    assert mirrored == stored
+
+
+async def test_the_check_finds_a_mirror_that_ignores_deletions(kvbus_cluster, monkeypatch):
+    def apply(mirror, change, original=MirrorState._apply):
+        return original(mirror, change) if change.key is None or change.value is not None else False
+
+    monkeypatch.setattr(MirrorState, "_apply", apply)
+    mirrored, stored = await mirror_and_store_after_faults(kvbus_cluster, "shop")
+    assert mirrored != stored
+
+
+async def test_invalid_values_and_siblings_are_logged_and_leave_the_previous_value(kvbus_cluster, caplog):
+    async with kvbus_cluster.async_client() as client:
+        await client.put_many({"n/a": "1", "n/b": "2", "n/c": "private", "n/no key": "4"}, raise_on_error=True)
+        async with client.collection("n/", int).mirror() as mirror:
+            assert mirror == {"a": 1, "b": 2}
+            await asyncio.gather(client.put("n/a", "private"), client.put("n/b", "3", ctx=b""), client.put("n/c", "5"))
+            await asyncio.sleep(1)
+            assert mirror == {"a": 1, "b": 2, "c": 5}
+    assert [name in caplog.text for name in ("'a'", "'b'", "'c'", "no key", "private")] == [True] * 4 + [False]
+
+
+async def test_a_mirror_keeps_its_state_during_an_outage_and_reports_its_age(kvbus_cluster):
+    async with kvbus_cluster.async_client("n1", keyspace="shop") as client:
+        await client.put("n/a", "1")
+        async with client.collection("n/", int).mirror() as mirror:
+            for _ in range(20):
+                await asyncio.sleep(0.3)
+                assert mirror.age_ms < 2000
+            with kvbus_cluster.partition("n1 | n2 | n3"):
+                await asyncio.sleep(10)
+                assert (mirror["a"], mirror.age_ms > 7000) == (1, True)
+            await asyncio.sleep(CATCH_UP_SECONDS)
+            assert mirror.age_ms < 2000
+
+
+async def test_a_mirror_that_nothing_keeps_current_cannot_be_read(kvbus_cluster, caplog):
+    async with kvbus_cluster.async_client() as client:
+        mirror = client.collection("n/", int, merge=lambda _: 1 // 0).mirror()
+        with pytest.raises(RuntimeError, match="inside its with block"):
+            mirror.get("a")
+        async with mirror:
+            await asyncio.gather(client.put("n/a", "1", ctx=b""), client.put("n/a", "2", ctx=b""))
+            await asyncio.sleep(1)
+            with pytest.raises(RuntimeError, match=r"has stopped.*by zero"):
+                len(mirror)
+            assert "a mirror has stopped" in caplog.text
+        with pytest.raises(RuntimeError, match="inside its with block"):
+            list(mirror)
+        async with client.collection("other/").mirror() as mirror:
+            await client.close()
+            await asyncio.sleep(0.1)
+            with pytest.raises(RuntimeError, match="client was closed"):
+                mirror.get("a")
