@@ -39,6 +39,7 @@ from typing import NamedTuple, cast
 
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
+from kvbus.core.topology.lineage import supersedes
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
@@ -94,7 +95,8 @@ class Paxos:
     ``save`` writes ``state`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
     document is learned even if it cannot be written, so that the node can still propose and announce changes.
     ``durable_document`` is the newest document on disk. The rest of the node acts only on ``durable_document``, because
-    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders.
+    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders, and
+    ``lineage`` returns the node's lineage.
     """
 
     def __init__(
@@ -104,8 +106,9 @@ class Paxos:
         save: Callable[[PaxosState], bool],
         rng: Random,
         has_met_founders: Callable[[], bool] = bool,
+        lineage: Callable[[], str] = str,
     ) -> None:
-        self._has_met_founders = has_met_founders
+        self._has_met_founders, self._lineage = has_met_founders, lineage
         self.state = state
         self.durable_document = state.document
         self.changes: list[Change] = []
@@ -156,7 +159,9 @@ class Paxos:
 
     def learn(self, document: Document) -> None:
         """Adopt a decided document if it is newer, and try to write it to disk."""
-        if document.epoch > self.state.document.epoch:
+        known = self.state.document
+        # The rest of the node relies on epochs that only rise, even if the lineage changes.
+        if document.epoch > known.epoch and supersedes(document.version, known.version, self._lineage()):
             self.state = PaxosState(document=document, voter=self.state.voter)
             self._phase, self._retry_at, self._preemptions = _IDLE, 0.0, 0
             self._round_seconds = _ROUND_TIMEOUT_SECONDS

@@ -38,7 +38,7 @@ class Readiness:
         links: The node's links.
         is_rebuilding: An earlier process began to rebuild the data directory and did not finish.
         is_copy: The data directory is a copy that no peer has accepted yet.
-        lineage: Returns the node's lineage (see :mod:`kvbus.cluster.lineage`).
+        lineage: Returns the node's lineage (see :mod:`kvbus.core.topology.lineage`).
     """
 
     def __init__(
@@ -116,13 +116,14 @@ class Readiness:
         return self._others() & ~self._accepted_by | self.peers_ahead()
 
     def adoption_wait(self) -> str:
-        """Return what the adoption is waiting for, or an empty string if the node is not adopting."""
-        if not self.is_adopting():
+        """Return what the adoption is waiting for, or an empty string if the node is not adopting or is refused."""
+        if not self.is_adopting() or self._links.is_refused:
             return ""
         names = ", ".join(self._topology.names(self.unmet_members())) or "all members to meet each other"
         return (
             f"the adopted cluster is waiting for {names}; run kvbus adopt with the same token on every member and "
-            "start it, or start a member that has no snapshot with an empty data directory and [cluster] join"
+            "start it at the address that kvbus status shows. Start a member that has no snapshot with an empty data "
+            "directory and [cluster] join, or remove it with kvbus leave NAME --lost --force"
         )
 
     def _check_cluster(self, foreign: NodeMask) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from kvbus.config.node_config import NodeConfig
@@ -60,6 +61,16 @@ def ignored_settings(
     return [*warnings, *_switched_modes(config, document), *_membership(config, document)], to_record
 
 
+def as_recorded(member: Member, recorded: Mapping[str, str]) -> Member:
+    """Return another member with the addresses that this node's file gave it before any edit, if they are recorded."""
+    names = {key: f"{_section_of(member)} {key}" for key in _ADDRESSES}
+    return replace(member, **{key: json.loads(recorded[name]) for key, name in names.items() if name in recorded})
+
+
+def _section_of(member: Member) -> str:
+    return f"[cluster] initial_members: {member.name}'s"
+
+
 def _cluster(config: NodeConfig, document: Document) -> Iterator[_Setting]:
     defaults = ClusterSection()
     fixed = {"partitions": len(document.owners), "raft_groups": document.raft_groups, "copysets": document.copysets}
@@ -79,7 +90,7 @@ def _members(config: NodeConfig, document: Document) -> Iterator[_Setting]:
         if node is None:
             continue
         original = member if config.join else founders.get(member.name, member)
-        section = "[node]" if config.join else f"[cluster] initial_members: {member.name}'s"
+        section = "[node]" if config.join else _section_of(member)
         for key, advice in _member_advice(member, config).items():
             in_effect = getattr(document.entries[node].member, key)
             yield _Setting(f"{section} {key}", getattr(member, key), in_effect, getattr(original, key), advice)

@@ -69,6 +69,7 @@ class NodeInfo:
         me: The node's index in the topology's list of members.
         version: The version of kvbus.
         node_ids: A function that returns the id of each known member's data directory, by the member's name.
+        lineage: A function that returns the node's lineage, or None while its data directory belongs to no cluster.
         client_domain: The DNS domain that is appended to the members' short host names, or empty.
     """
 
@@ -77,6 +78,7 @@ class NodeInfo:
     cluster: str
     version: str
     node_ids: Callable[[], Mapping[str, str]] = dict
+    lineage: Callable[[], str | None] = str
     client_domain: str = ""
 
 
@@ -213,6 +215,7 @@ class AdminRequests:
             "node": info.name,
             "node_id": info.node_ids().get(info.name),
             "cluster": info.cluster,
+            "lineage": info.lineage(),
             "version": info.version,
             "epoch": node.topology.epoch,
             "keyspaces": {

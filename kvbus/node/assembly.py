@@ -405,7 +405,7 @@ def assemble(
     agreements = _agreements(config, topology)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     paxos_state = paxos_state or PaxosState(document=topology.state, voter="")
-    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders)
+    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders, lineage)
     handshake: Handshake = Handshake(
         hello,
         topology.index,
@@ -438,6 +438,7 @@ def assemble(
             cluster=config.cluster,
             version=__version__,
             node_ids=handshake.node_ids,
+            lineage=handshake.established_lineage,
             client_domain=config.client_domain,
         ),
         context=context,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from operator import eq
 from uuid import uuid4
 
 from kvbus.cluster.paxos import PaxosState
@@ -21,7 +22,7 @@ from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
 from kvbus.node.assembly import Assembly, has_keys, layout, with_layout
 from kvbus.node.backup.adoption import lists_new_addresses, with_file_addresses
-from kvbus.node.identity import IdentityFile, do_not_wait
+from kvbus.node.identity import IdentityFile, NodeIdentity, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
@@ -57,12 +58,13 @@ class DataDirectory:
         wait: Callable[[float], object] = do_not_wait,
         new_id: Callable[[], str] = lambda: uuid4().hex,
         join: Join | None = None,
+        is_same_endpoint: Callable[[str, str], bool] = eq,
     ) -> None:
         """Check both files and durably increase the incarnation. :meth:`IdentityFile.start` lists the errors.
 
         ``join`` contacts the members of a running cluster. It is called if this node has to join the cluster. It is
         also called if the node's addresses have changed, because the other members would otherwise use the old
-        addresses.
+        addresses. ``is_same_endpoint`` returns whether two addresses lead to the same port of the same machine.
         """
         self._disk, self._log = disk, log
         self._identity_file = IdentityFile(disk, config.data_dir, new_id)
@@ -79,10 +81,10 @@ class DataDirectory:
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(must_exist=stored is not None and stored.is_topology_saved), ""
         lineage, stored_document = "" if stored is None else stored.lineage, document
-        if document is not None and document.awaits_adoption(lineage):
-            document = with_file_addresses(document, config)
+        if stored is not None and document is not None and document.awaits_adoption(lineage):
+            document = with_file_addresses(document, config, stored.file_settings)
         is_readdressed = document is not stored_document
-        if join is not None and (addresses := _members_to_contact(config, document)):
+        if join is not None and (addresses := _members_to_contact(config, stored, document, is_same_endpoint)):
             received, voter = join(addresses, self._topology_file.voter, lineage)
             document = received if document is None or received.epoch > document.epoch else document
         self.config = config if document is None else config.with_topology(document)
@@ -190,6 +192,8 @@ class DataDirectory:
         handshake.has_unsaved_state = False
         if self.identity.min_incarnation:
             self._log("restarting", {"reason": self.identity.loss or "the node needs higher version numbers"})
+        elif handshake.must_join:
+            self._log("restarting", {"reason": "the node needs the topology of the adopted cluster"})
         elif self.identity.loss not in ("", earlier_loss):
             self._log("rolled_back", {"reason": self.identity.loss})
         try:
@@ -283,14 +287,22 @@ class DataDirectory:
             self._log("hold_not_handed_on", {"reason": str(error)})
 
 
-def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequence[str]:
+def _members_to_contact(
+    config: NodeConfig,
+    identity: NodeIdentity | None,
+    document: Document | None,
+    is_same_endpoint: Callable[[str, str], bool],
+) -> Sequence[str]:
     """Return the client addresses of the members to contact before this node starts.
 
     Raises:
-        ConfigError: The file gives all members new addresses, so the recorded ones may be those of another copy.
+        ConfigError: The file puts all members elsewhere, so the recorded addresses may be those of another copy.
     """
-    if document is None:
+    if identity is None:
         return config.join
+    if document is None:
+        listed = [member.client for member in config.members if member.name != config.name]
+        return config.join or (listed if identity.must_join else ())
     node = document.named(config.name)
     configured = next((member for member in config.members if member.name == config.name), None)
     if node is None or configured is None:
@@ -299,8 +311,11 @@ def _members_to_contact(config: NodeConfig, document: Document | None) -> Sequen
     if (recorded.client, recorded.peer, recorded.gossip) == (configured.client, configured.peer, configured.gossip):
         return ()
     others = [document.entries[each].member.client for each in document.current_members() if each != node]
-    listed = [member.name for member in config.members if document.named(member.name) is not None]
-    if len(listed) > 1 and lists_new_addresses(config, document) == listed:
+    stored = {document.entries[each].member.name: document.entries[each].member for each in document.current_members()}
+    members = [member for member in config.members if member.name in stored]
+    if 1 < len(members) == len(lists_new_addresses(config, document, identity.file_settings)) and not any(
+        is_same_endpoint(member.client, stored[member.name].client) for member in members
+    ):
         raise ConfigError(
             f"the configuration gives all members other addresses than those that {config.data_dir} records. If the "
             "whole cluster was restored or copied, run on every node: kvbus adopt --config FILE --token WORD. To move "

@@ -19,8 +19,12 @@ above every incarnation that may have been used. The copy can compute that incar
 incarnation that is 256 or more intervals ahead of the clock. A start that would exceed this limit waits for the next
 15-second interval. The first start of a copy always waits.
 
-A wrong clock breaks these preconditions. The peers then reject the new or restored directory, and report an incarnation
-that is 256 above the highest one that they have seen. The node stores that incarnation and restarts.
+A lost directory can be ahead of the clock, for example because it was a copy. The directory that replaces it learns
+this from the hello of a peer, stores the next incarnation and restarts. The lost directory may also have had starts
+that no peer has seen, so the node then continues at the limit, as a copy does.
+
+After a wrong clock, the limit is no bound. The new or restored directory then restarts 256 above the highest
+incarnation that a peer has seen.
 
 A disk image has the stamp of the original, so only the peers can reveal it (:mod:`kvbus.cluster.rollback_detector`).
 The node then restarts as a copy, above the incarnation that the peer has seen and not below that of the clock.
@@ -90,6 +94,7 @@ class NodeIdentity:
         min_incarnation: The lowest incarnation that peers require for the next start, or 0.
         rebuilt_in: The incarnation in which the last rebuild finished. It is 0 if there was none, and a copied
             directory resets it.
+        must_join: Whether the directory is new, and the node must obtain its topology from the members in its file.
     """
 
     cluster: str
@@ -106,6 +111,7 @@ class NodeIdentity:
     copy_of: int = 0
     rebuilt_in: int = 0
     min_incarnation: int = 0
+    must_join: bool = False
     former_ids: tuple[str, ...] = ()
     """The ids of this cluster's data directories that have been replaced."""
     modes: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -133,7 +139,7 @@ class NodeIdentity:
     votes: Mapping[int, HardState] = field(default_factory=dict[int, HardState])
     """The last term and vote of each Raft group that a full commit log has refused."""
     lineage: str = ""
-    """See :mod:`kvbus.cluster.lineage`."""
+    """See :mod:`kvbus.core.topology.lineage`."""
     has_met_founders: bool = False
     """See :mod:`kvbus.cluster.paxos`. A copied directory resets it, as it does its voter id."""
     unchecked_since_ms: int = 0
@@ -167,6 +173,7 @@ class NodeIdentity:
             copy_of=handshake.copy_of,
             rebuilt_in=handshake.rebuilt_in,
             min_incarnation=handshake.min_incarnation if handshake.min_incarnation < 1 << _INCARNATION_BITS else 0,
+            must_join=(self.must_join or handshake.must_join) and not handshake.joined,
             former_ids=handshake.former_ids,
             starts=handshake.rollbacks.starts,
             peer_positions=dict(handshake.rollbacks.peers),
@@ -223,6 +230,9 @@ class IdentityFile:
                 )
             identity = self._new_identity(cluster, name, layout, wall_ms)
         self.check_owner(identity, cluster, name)
+        if identity.must_join:
+            # The first start took the layout from the file, and stored no data under it.
+            identity = replace(identity, layout=layout)
         if identity.layout != layout:
             raise ConfigError(
                 f"{self._display_path} was created for {identity.layout}, not for {layout}; restore [cluster] "
@@ -238,6 +248,9 @@ class IdentityFile:
         if (identity.min_incarnation or not identity.joined) and started.incarnation < elapsed < 1 << _INCARNATION_BITS:
             # Catch up with the clock, which is above the incarnations of the starts that this directory has not seen.
             started = replace(started, incarnation=elapsed)
+        if identity.min_incarnation and not identity.copy_of and elapsed < 1 << _INCARNATION_BITS:
+            # The directory replaces one that was ahead of the clock, and that may have started again unseen.
+            started = replace(started, incarnation=max(started.incarnation, elapsed + MAX_INCARNATIONS_AHEAD))
         if identity.stamp != self._disk.stamp():
             lowest = self._clock_incarnation(wall_ms) + MAX_INCARNATIONS_AHEAD
             if identity.incarnation > lowest:
@@ -351,6 +364,7 @@ class IdentityFile:
             **({"copy_of": identity.copy_of} if identity.copy_of else {}),
             **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
             **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
+            **({"must_join": True} if identity.must_join else {}),
             **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
             **({"topology_saved": True} if identity.is_topology_saved else {}),
             **({"modes": dict(identity.modes)} if identity.modes else {}),
@@ -409,6 +423,7 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
             rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
             min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
+            must_join=bool(fields.get("must_join", False)),
             former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
             is_secured=bool(fields.get("secured", False)),
             has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,

@@ -45,6 +45,7 @@ from kvbus.runtime.systemd import ServiceManager
 from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import check_addresses
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
+from kvbus.system.dns import is_same_endpoint
 from kvbus.system.shell_quoting import shell_word
 from kvbus.wire.handshake import Handshake
 
@@ -128,6 +129,7 @@ class Server:
             wall_ms=int(time() * 1000),
             wait=sleep,
             join=self._join,
+            is_same_endpoint=is_same_endpoint,
         )
         for warning in self._directory.check_settings(config):
             logger.warning("configuration", reason=warning)
@@ -266,7 +268,7 @@ class Server:
 
     def _remember_peers(self, handshake: Handshake) -> None:
         self._directory.remember_peers(handshake)
-        if self._directory.identity.min_incarnation:
+        if self._directory.identity.min_incarnation or handshake.must_join:
             self._stop.set()
 
     def _save_positions(self, handshake: Handshake) -> None:

@@ -27,7 +27,9 @@ class PeerHandshakes:
         if initiator.is_hung or acceptor.is_hung:
             # The event loop performs the handshake.
             return False
-        if initiator_index >= len(acceptor.topology.members) and initiator.config.name in acceptor.topology.index:
+        is_unknown = initiator_index >= len(acceptor.topology.members)
+        has_same_founders = initiator.topology.state.founders == acceptor.topology.state.founders
+        if is_unknown and has_same_founders and initiator.config.name in acceptor.topology.index:
             # The receiver does not know the sender yet. A real receiver would mistake the sender for an earlier member
             # of the same name, and would close the link when the first frame arrived.
             return False

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from math import inf
+from math import ceil, inf
 from random import Random
 
 from kvbus.config.loader import NodeConfig
@@ -71,6 +71,7 @@ class Process:
         peers: The node's outgoing connections to the other members.
         arrivals: The input that is buffered for the next tick.
         disk: The node's disk, which survives restarts.
+        join: Answers the join request of the next start, if that start sends one.
         ended_at: The virtual time at which the process last exited.
         lost_power_at: The virtual time of the last power failure.
     """
@@ -105,7 +106,7 @@ class Process:
         self._send_peer, self._send_reply, self._publish = send_peer, send_reply, publish
         self._on_end, self._on_topology_change, self._start_again = on_end, on_topology_change, start_again
         self._start_ids = Random(f"starts {config.name} {timeline.now} {self.clock.monotonic()}")
-        self._find_mode, self._join = find_mode, join
+        self._find_mode, self.join = find_mode, join
         self._step_numbers = count()
         self._run_token: object | None = None
         self.is_paused = False
@@ -154,7 +155,8 @@ class Process:
             self._log_event,
             wall_ms=self.clock.wall_ms() + self.waited_ms,
             new_id=lambda: f"{self._rng.getrandbits(128):032x}",
-            join=self._join,
+            wait=self._skip_wait,
+            join=self.join,
         )
         self.topology = self.directory.topology
         self._run_token = object()
@@ -200,6 +202,10 @@ class Process:
         self._schedule_job(Job(name="positions", every_seconds=SAVE_SECONDS, run=self._save_positions))
         if config.storage.sync == "interval":
             self._schedule_job(Job(name="sync", every_seconds=_SYNC_CHECK_SECONDS, run=self.engine.commit))
+
+    def _skip_wait(self, seconds: float) -> None:
+        """Advance the clock that later starts read, instead of delaying this start."""
+        self.waited_ms += ceil(seconds * 1000)
 
     def _engine_for_node(self) -> Engine:
         return self.engine
@@ -338,7 +344,7 @@ class Process:
         handshake = self.assembly.handshake
         if handshake.has_unsaved_state:
             self.directory.remember_peers(handshake)
-            if handshake.min_incarnation:
+            if handshake.must_restart:
                 self._after(0.0, partial(self._between_steps, self._restart))
         self.arrivals.is_rebuilding = handshake.is_rebuilding
 

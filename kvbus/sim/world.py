@@ -19,8 +19,9 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.placement.tags import key_partition
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.changes import pending_moves
-from kvbus.core.topology.document import decode_document
+from kvbus.core.topology.document import Document, decode_document
 from kvbus.core.topology.features import FEATURES
+from kvbus.core.topology.lineage import lineage_of
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.backup.adoption import adopt_directory
@@ -125,6 +126,8 @@ class World:
         self._find_mode = find_mode
         self._process_class = process_class or (SlowProcess if slow_cpus else Process)
         self._waited_ms = 0
+        # The lineage of the latest adoption.
+        self._lineage = ""
         self._clone_ends = count(_FIRST_CLONE)
         self._admin_clients: dict[str, PlainClient] = {}
         # The number of admin commands that have been sent but not yet applied or rejected.
@@ -154,8 +157,9 @@ class World:
 
     @property
     def topology(self) -> Topology:
-        """The newest topology that any node has."""
-        return max((process.topology for process in self.processes.values()), key=lambda topology: topology.epoch)
+        """The newest topology that any node has. The lineage of the latest adoption takes precedence."""
+        topologies = (process.topology for process in self.processes.values())
+        return max(topologies, key=lambda each: (each.state.lineage == self._lineage, each.epoch))
 
     def start(self, name: str) -> None:
         """Start a node from its disk.
@@ -174,13 +178,15 @@ class World:
         process.start()
         self.log_event(name, "started")
         self.network.attach(process.index)
+        if process.topology.state.awaits_adoption(process.directory.identity.lineage):
+            # The restore may have brought back members that had left.
+            self._connect(process)
 
     def skip_directory_wait(self) -> None:
         """Let nodes start from an empty or restored data directory without waiting.
 
         Each start of a node needs a higher incarnation number than all earlier starts, or its peers reject it. A node
-        with such a directory derives the number from the wall clock, so it would normally have to wait for the clock to
-        advance.
+        with such a directory derives the number from the wall clock, so it may otherwise have to restart once.
         """
         self._waited_ms += _DIRECTORY_WAIT_MS
         for process in self.processes.values():
@@ -202,18 +208,8 @@ class World:
             via: The member that receives the first attempt. By default it is chosen at random.
             refused: Called if the cluster rejects the node.
         """
-        voter = f"{self.rng.getrandbits(128):032x}"
-        fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
-        if name in self._racks:
-            fields["rack"] = self._racks[name]
-        if name in self.members():
-            fields["dc"] = self.dcs()[name]
-        elif isinstance(replicas := self.topology.replicas, Mapping):
-            staying = (entry.member for entry in self.topology.state.entries if not (entry.is_leaving or entry.is_gone))
-            fields["dc"] = least_populated_dc((each.dc for each in staying if not each.witness), replicas)
 
-        def start(reply: Mapping[str, object]) -> None:
-            document = decode_document(cast("bytes", reply["document"]))
+        def start(document: Document, join: Join) -> None:
             before = self.processes.get(name)
             if before is not None:
                 before.kill()
@@ -221,7 +217,8 @@ class World:
                 self.names.append(name)
             topology = topology_of(self._config, document)
             self._set_wan_latency(topology)
-            process = self._add(name, topology, lambda members, known, lineage: (document, known or voter))
+            process = self._add(name, topology, join)
+            process.waited_ms = process.waited_ms if before is None else before.waited_ms
             self._connect(process)
             self.start(name)
             self._admin_clients.pop(name, None)
@@ -232,7 +229,42 @@ class World:
                     client.move_to(process.index)
             then()
 
-        self.change_members("admin.join", {**fields, "features": list(FEATURES)}, start, via=via, refused=refused)
+        self._request_join(name, start, via, refused)
+
+    def _request_join(
+        self, name: str, start: Callable[[Document, Join], object], via: str, refused: Callable[[], object]
+    ) -> None:
+        """Send a node's join request. ``start`` receives the document, and the function that gives it to the node."""
+        voter = f"{self.rng.getrandbits(128):032x}"
+        fields = {"name": name, "client": address_of(name), "peer": name, "gossip": name, "voter": voter}
+        if name in self._racks:
+            fields["rack"] = self._racks[name]
+        if name in self.members():
+            fields["dc"] = self.dcs()[name]
+        elif isinstance(replicas := self.topology.replicas, Mapping):
+            staying = (entry.member for entry in self.topology.state.entries if not (entry.is_leaving or entry.is_gone))
+            fields["dc"] = least_populated_dc((each.dc for each in staying if not each.witness), replicas)
+
+        def admitted(reply: Mapping[str, object]) -> None:
+            document = decode_document(cast("bytes", reply["document"]))
+            start(document, lambda members, known, lineage: (document, known or voter))
+
+        self.change_members("admin.join", {**fields, "features": list(FEATURES)}, admitted, via=via, refused=refused)
+
+    def _start_again(self, name: str) -> None:
+        """Start a node that has restarted by itself. A start cannot block here, so a necessary join precedes it."""
+        process = self.processes[name]
+
+        def start(document: Document, join: Join) -> None:
+            if not process.is_up:
+                process.join = join
+                self.start(name)
+                self._connect(process)
+
+        if process.assembly.handshake.must_join:
+            self._request_join(name, start, "", partial(self.log_event, name, "was refused its join"))
+        else:
+            self.start(name)
 
     def change_members(
         self,
@@ -350,6 +382,7 @@ class World:
         if process.is_up:
             raise ConfigError(f"{name} is up; kill or stop it before you adopt it")
         adopt_directory(process.disk, process.config, token)
+        self._lineage = lineage_of(token)
         self.log_event(name, "adopted")
 
     def start_clone(self, name: str, image: MemoryDisk) -> Process:
@@ -641,7 +674,9 @@ class World:
 
     def index_of(self, address: str) -> int:
         """Return the index of the node at a client address. This implements :class:`~kvbus.sim.client.Port`."""
-        return self.topology.index[address.removeprefix(address_of(""))]
+        name, index = address.removeprefix(address_of("")), self.topology.index
+        # A restore may have undone the node's join.
+        return index[name] if name in index else self.processes[name].index
 
     def deliver(self, node: int, client: int, session_number: int, body: bytes) -> None:
         """Deliver a client's request to a node. This implements :class:`~kvbus.sim.client.Port`."""
@@ -656,7 +691,7 @@ class World:
             publish=partial(self._publish, me), find_mode=self._find_mode,
             on_end=lambda notifies_peers: self.network.detach(me, notifies_peers=notifies_peers),
             on_topology_change=lambda: self._on_topology_change(process), join=join,
-            start_again=partial(self.start, name),
+            start_again=partial(self._start_again, name),
         )  # fmt: skip
         process.waited_ms = self._waited_ms
         return process

@@ -25,6 +25,17 @@ def resolve(host: str) -> list[str]:
     return list(dict.fromkeys(str(info[4][0]) for info in getaddrinfo(host, None, type=SOCK_STREAM)))
 
 
+def is_same_endpoint(one: str, other: str) -> bool:
+    """Return whether two addresses of the form ``tcp://host:port`` have the same port and share a numeric address."""
+    (host, _, port), (other_host, _, other_port) = (
+        each.removeprefix("tcp://").rpartition(":") for each in (one, other)
+    )
+    try:
+        return port == other_port and not set(resolve(host.strip("[]"))).isdisjoint(resolve(other_host.strip("[]")))
+    except (OSError, UnicodeError):
+        return False
+
+
 class Resolver:
     """Resolves host names, with one thread per lookup, and caches the newest result.
 

@@ -1,10 +1,19 @@
-"""The edits that an operator may make to the ``[keyspaces]`` of a member's configuration file."""
+"""The edits that an operator may make to a member's configuration file."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
+from kvbus.core.topology import Member
 from kvbus.sim.world import World
+
+
+def list_members(world: World, name: str, members: Sequence[Member]) -> None:
+    """Make a node's file list ``members`` in ``initial_members`` and omit ``join``, as for an adoption elsewhere."""
+    process = world.processes[name]
+    process.config = replace(process.config, members=tuple(members), join=())
+    world.log_event(name, f"has a file with the members {', '.join(each.name for each in members)}")
 
 
 def edit_file(world: World, name: str, *, omits_stored: bool) -> None:

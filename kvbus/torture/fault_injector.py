@@ -281,7 +281,7 @@ class FaultInjector:
         if processes[name].is_up:
             self._world.kill(name)
         processes[name].disk = disk
-        # Peers reject a node that starts with a replaced disk too soon after its previous start, so skip that wait.
+        # A node that starts with a replaced disk soon after its previous start would have to restart, so skip that.
         self._world.skip_directory_wait()
 
     def check_corruption(self, name: str) -> None:

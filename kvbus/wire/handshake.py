@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from kvbus.cluster.lineage import translate_id
 from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.features import CLUSTER_TIME, FILE_KEYSPACES, how_to_get
 from kvbus.core.topology.file_keyspaces import find_conflict
+from kvbus.core.topology.lineage import TopologyVersion, supersedes, translate_id
 from kvbus.core.types import NodeIndex
 from kvbus.wire.peer_frames import MAX_HELLO_BYTES, PEER_PROTOCOL_VERSION, SHORT_HELLO_BYTES, Hello
 
@@ -74,6 +74,9 @@ class Handshake:
     data. A member that has gone back in time learns this from the position in a peer's hello, and rebuilds its data
     too. It first restarts with a higher incarnation, unless it already knows that its directory is a copy.
 
+    A new data directory derives its incarnation from the clock and its first topology from its file. If the hello of a
+    peer shows that either is unusable, the node restarts by itself, with a higher incarnation or with a join.
+
     ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send. They
     matter only for peers that do not list their keyspaces. ``is_unchanged`` returns ``Hello.is_unchanged``.
 
@@ -84,8 +87,8 @@ class Handshake:
         joined: Whether a peer has ever accepted this node with its current data directory.
         is_rebuilding: Whether this node has been notified that it lost data and has not finished rebuilding.
         rebuilt_in: The incarnation in which this node last finished rebuilding, or 0.
-        min_incarnation: The lowest incarnation that peers require for this node's next start, or 0. If it is set, the
-            caller must restart the node.
+        min_incarnation: The lowest incarnation that peers require for this node's next start, or 0.
+        must_join: Whether this node's next start must obtain the topology from the members in its file.
         former_ids: The ids of replaced data directories, which members propagate in their hellos. They identify a
             restored backup even if no directory from the time of the backup remains.
         rollbacks: This node's history, and the positions of its peers.
@@ -127,6 +130,9 @@ class Handshake:
         # The features in each member's latest accepted hello.
         self.features = {name: peer.features for name, peer in known_peers.items()}
         self.joined = joined
+        # Whether the data directory was new when this process started.
+        self._is_new_directory = not joined
+        self.must_join = False
         self.is_rebuilding = is_rebuilding
         # If this data directory is a copy, the last incarnation that the copy has recorded. The value is reset once a
         # peer accepts the node.
@@ -154,7 +160,29 @@ class Handshake:
             position=self.rollbacks.position,
             lineage=self.lineage,
             is_unchanged=self._is_unchanged(),
+            adopting_starts=tuple(each.start_id for each in self.rollbacks.starts) if self._is_adopting() else (),
         )
+
+    @property
+    def must_restart(self) -> bool:
+        """Whether the caller must restart the node once it has persisted the state."""
+        return self.min_incarnation > 0 or self.must_join
+
+    def established_lineage(self) -> str | None:
+        """Return this node's lineage, or None while a new data directory may still take that of its peers."""
+        return self.lineage if self.lineage or self._is_established() else None
+
+    def _is_adopting(self) -> bool:
+        return self._topology is not None and self._topology.state.awaits_adoption(self.lineage)
+
+    def _is_ahead(self, hello: Hello) -> bool:
+        """Return whether the sender's topology supersedes this node's."""
+        if hello.lineage != self.lineage:
+            # One of the two has a new data directory, which belongs to no lineage yet.
+            return hello.epoch > self._epoch
+        theirs = TopologyVersion("" if hello.adopting_starts else self.lineage, hello.epoch)
+        ours = TopologyVersion("" if self._is_adopting() else self.lineage, self._epoch)
+        return supersedes(theirs, ours, self.lineage)
 
     @property
     def _epoch(self) -> int:
@@ -168,6 +196,9 @@ class Handshake:
             self.rollbacks.peers.pop(name, None)
             self.features.pop(name, None)
             self.has_unsaved_state = True
+        if len(self._ids) == 1 and len(self._members) > 1 and not self.joined:
+            # The only member has admitted another node, so its own data directory is the cluster's.
+            self.joined = self.has_unsaved_state = True
         self._ids = dict(self._members)
         self._check_adopted_image()
         self._record_meetings()
@@ -219,7 +250,10 @@ class Handshake:
                 "addresses",
                 is_foreign=True,
             )
-        has_left = hello.name in self._members and not self._is_member(hello.name) and hello.epoch <= self._epoch
+        if refusal := self._refuse_late_adoption(hello):
+            return refusal
+        is_ahead = self._is_ahead(hello)
+        has_left = hello.name in self._members and not (self._is_member(hello.name) or is_ahead)
         if self._is_foreign(hello) and not has_left:
             return Refusal(
                 f"the data directory of {hello.name} belongs to another cluster than that of {local.name}, although "
@@ -241,12 +275,15 @@ class Handshake:
                 has_left=is_replaced and not hello.copy_of,
             )
         self._check_own_history(hello)
-        if self.min_incarnation:
-            return Refusal(f"{local.name} is restarting with higher version numbers")
-        if hello.epoch > self._epoch and not self._is_member(hello.name):
+        self._check_new_directory(hello)
+        if self.must_restart:
+            purpose = "with higher version numbers" if self.min_incarnation else "in order to join the cluster"
+            return Refusal(f"{local.name} is restarting {purpose}")
+        if is_ahead and not self._is_member(hello.name):
+            advice = f"; if none of its known members remain, start {local.name} empty and with [cluster] join"
+            is_alone = not (self._met or self._is_adopting() or len(self._members) == 1)
             return Refusal(
-                f"{hello.name} joined in a topology that {local.name} has not received yet; if none of its known "
-                f"members remain, start {local.name} with an empty data directory and [cluster] join",
+                f"{hello.name} joined in a topology that {local.name} has not received yet{advice if is_alone else ''}",
                 is_outdated=True,
             )
         if hello.name not in self._members or hello.name == local.name:
@@ -278,8 +315,8 @@ class Handshake:
             if not hello.joined:
                 seconds = (known.incarnation - hello.incarnation + 1) * INCARNATION_SECONDS
                 return Refusal(
-                    f"{hello.name} has a new data directory too soon after its last start; start it again in "
-                    f"{seconds} s, so that no version number is reused",
+                    f"{hello.name} has a new data directory too soon after its last start, and restarts by itself when "
+                    f"{local.name} reaches it; with version 0.7 or earlier, start it again in {seconds} s",
                     fences=True,
                 )
             return Refusal(
@@ -339,6 +376,27 @@ class Handshake:
         ids = (hello.node_id, hello.knows, *hello.former_ids)
         return any(translate_id(each, hello.lineage, self.lineage) in own_ids for each in ids)
 
+    def _refuse_late_adoption(self, hello: Hello) -> Refusal | None:
+        """Refuse a data directory that was adopted after the cluster had completed its adoption.
+
+        Such a directory may hold the history that the restore has undone. A directory that has taken part only lacks
+        the last document, and this node has seen one of its starts.
+        """
+        is_restored = hello.joined and (hello.copy_of > 0 or hello.epoch > FIRST_EPOCH)
+        is_complete = self._topology is not None and self._topology.state.lineage == hello.lineage
+        if not (hello.adopting_starts and is_restored and is_complete):
+            return None
+        if self._is_member(hello.name):
+            if (seen := self.rollbacks.peers.get(hello.name)) is None:
+                return Refusal(f"{hello.name} has yet to learn from another member that the adoption is complete")
+            if seen.start_id in hello.adopting_starts:
+                return None
+        return Refusal(
+            f"the cluster has completed its adoption without this data directory of {hello.name}, which may hold what "
+            f"the restore has undone; start {hello.name} with an empty one and [cluster] join",
+            fences=True,
+        )
+
     def check_welcome(self, hello: Hello) -> Refusal | None:
         """Check the hello in a WELCOME like any other, and remember the position of an accepted peer.
 
@@ -366,6 +424,21 @@ class Handshake:
             # The sender has accepted a clone while its link to this node was down. It has now dialled the member's
             # address, so this process is the member.
             self._restart_above(hello.knows_incarnation)
+
+    def _check_new_directory(self, hello: Hello) -> None:
+        """Request a restart if this node's new data directory cannot replace the previous one as it is."""
+        local = self._local_hello
+        # A directory that has been replaced itself must not overtake its successor.
+        if not self._is_new_directory or local.node_id in hello.former_ids:
+            return
+        if hello.knows not in ("", local.node_id) and (behind := hello.knows_incarnation - local.incarnation) >= 0:
+            step = MAX_INCARNATIONS_AHEAD if behind > MAX_INCARNATIONS_AHEAD else 1
+            self.min_incarnation = max(self.min_incarnation, hello.knows_incarnation + step)
+            self.has_unsaved_state = True
+        # The file of an adopted cluster lists the members at the adoption, from which no first topology follows.
+        has_other_founders = hello.cluster_agreement not in ("", local.cluster_agreement)
+        if hello.lineage and has_other_founders and not self.joined and self._epoch == FIRST_EPOCH < hello.epoch:
+            self.must_join = self.has_unsaved_state = True
 
     def _restart_above(self, incarnation: int) -> None:
         """Request a restart as a copy, because other starts may have used this incarnation and this voter id."""
@@ -395,7 +468,7 @@ class Handshake:
         outdated = [each.name for each in (hello, local) if FILE_KEYSPACES not in each.features]
         is_comparable = hello.cluster_agreement == local.cluster_agreement and not outdated
         if is_comparable and self._topology is not None:
-            if hello.epoch > self._epoch:
+            if self._is_ahead(hello):
                 # The sender has the newer topology, so its check decides. A link needs the consent of both ends.
                 return None
             files = {hello.name: hello.keyspaces, local.name: local.keyspaces}
@@ -403,6 +476,8 @@ class Handshake:
         if hello.agreement in self._agreements() or self._agreements()[0] in hello.other_agreements:
             return None
         note = f"; {outdated[0]} runs an earlier version, which expects unchanged sections" if outdated else ""
+        if not hello.joined and hello.epoch == FIRST_EPOCH < self._epoch:
+            note += f", or give {hello.name} [cluster] join and an empty data directory"
         return (
             f"{hello.name} was configured with other members, partitions, replicas or keyspaces than {local.name}; "
             f"make [cluster] and [keyspaces] equal on all nodes{note}"

@@ -123,9 +123,11 @@ class Hello:
     knows_incarnation: int = 0
     """The highest incarnation that the sender has accepted under the receiver's name, or 0."""
     lineage: str = ""
-    """The sender's lineage (see :mod:`kvbus.cluster.lineage`)."""
+    """The sender's lineage (see :mod:`kvbus.core.topology.lineage`)."""
     is_unchanged: bool = False
     """Whether the sender has the first topology document, and neither proposes nor has accepted another one."""
+    adopting_starts: tuple[int, ...] = ()
+    """The ids of the starts in the sender's history, while its topology document has another lineage than itself."""
 
     def encode(self) -> bytes:
         """Encode as the kind byte and a CBOR map."""
@@ -171,6 +173,9 @@ def decode_hello(frame: bytes) -> Hello:
     others = fields.get("other_agreements", [])
     if type(others) is not list or any(type(each) is not str for each in cast("list[object]", others)):
         raise PeerProtocolError("hello: other_agreements must be a list of text")
+    starts = fields.get("adopting_starts", [])
+    if type(starts) is not list or any(type(each) is not int for each in cast("list[object]", starts)):
+        raise PeerProtocolError("hello: adopting_starts must be a list of integers")
     return Hello(
         version=numbers["version"],
         cluster=texts["cluster"],
@@ -194,6 +199,7 @@ def decode_hello(frame: bytes) -> Hello:
         knows_incarnation=numbers["knows_incarnation"],
         lineage=texts["lineage"],
         is_unchanged=is_unchanged,
+        adopting_starts=tuple(cast("list[int]", starts)),
     )
 
 

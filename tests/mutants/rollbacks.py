@@ -5,9 +5,11 @@ from __future__ import annotations
 from kvbus.cluster.rollback_detector import Position, RollbackDetector
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
+from kvbus.core.topology import changes, lineage
 from kvbus.node.backup import adoption
+from kvbus.node.identity import IdentityFile
 from kvbus.torture.plan import SWARM
-from kvbus.wire.handshake import Handshake
+from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
 from kvbus_storage.log import format as log_format
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -63,6 +65,25 @@ def lineages_share_ids() -> None:
     replace_method(Handshake, "_is_other_lineage", lambda self, hello: False)
 
 
+def only_epochs_are_compared() -> None:
+    """A node accepts a late volume, and takes its document if that has a higher epoch."""
+    replace_function(lineage.supersedes, lambda offered, known, own: offered.epoch > known.epoch)
+    replace_method(Handshake, "_refuse_late_adoption", lambda self, hello: None)
+    vars(changes)["_YEAR_2025_SECONDS"] = 1 << 40
+
+
+def unseen_starts_are_ignored() -> None:
+    """A rebuilt node continues directly above the incarnation that its peers have seen."""
+    original = IdentityFile.start
+
+    def start(self, cluster, name, layout, wall_ms, *arguments, **options):
+        if (stored := self.read()) is not None and stored.min_incarnation and not stored.copy_of:
+            wall_ms -= MAX_INCARNATIONS_AHEAD * INCARNATION_SECONDS * 1000
+        return original(self, cluster, name, layout, wall_ms, *arguments, **options)
+
+    replace_method(IdentityFile, "start", start)
+
+
 def clone_is_accepted() -> None:
     """A node accepts a second process of a member to which it has a link."""
     replace_method(Handshake, "_is_second_process", lambda *arguments: False)
@@ -81,6 +102,14 @@ MUTANTS = [
     Mutant(
         "adopted-accepts-original", "an adopted cluster links to its original", lineages_share_ids,
         by=("restored",), theme=SWARM, first_seed=32,
+    ),
+    Mutant(
+        "earlier-lineage-wins", "a late volume rewinds an adopted cluster", only_epochs_are_compared,
+        by=("restored",), theme=SWARM, first_seed=32,
+    ),
+    Mutant(
+        "incarnation-is-reused", "a rebuilt node reuses an incarnation", unseen_starts_are_ignored,
+        by=("restored",), theme=SWARM, first_seed=100,
     ),
     Mutant(
         "clone-is-accepted", "a clone displaces a running member", clone_is_accepted,

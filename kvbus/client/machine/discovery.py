@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields, MalformedReply, Outcome
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.topology.lineage import TopologyVersion, supersedes
 from kvbus.errors import Unauthorized, UnknownOp
 
 _DEADLINE_MS = 2000
@@ -32,7 +33,8 @@ class _TopologyRequest(Operation):
 class TopologyDiscovery:
     """Requests the topology and keeps the newest routing table.
 
-    At most one request is in flight, and requests are at least one second apart.
+    At most one request is in flight, and requests are at least one second apart. ``lineage`` returns the
+    lineage that the client follows, or None if it is unknown.
 
     Attributes:
         table: The newest routing table, or None before the first reply.
@@ -40,7 +42,9 @@ class TopologyDiscovery:
         due_at: No request is due before this time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, lineage: Callable[[], str | None]) -> None:
+        self._lineage = lineage
+        self._version = TopologyVersion("", 0)
         self.table: RoutingTable | None = None
         self.fresh: RoutingTable | None = None
         self._is_in_flight = False
@@ -66,7 +70,12 @@ class TopologyDiscovery:
         """Update the routing table from a reply, or schedule a retry after a transient error."""
         self._is_in_flight = False
         if isinstance(outcome, Mapping):
-            self._update(outcome)
+            lineage = self._lineage() or ""
+            if not supersedes(self._version, self._version_of(outcome), lineage):
+                self._update(outcome)
+            if self._version.lineage != lineage:
+                # The nodes have not completed their adoption yet.
+                self.request_refresh()
         elif not isinstance(outcome, UnknownOp | Unauthorized):
             self.request_refresh()
 
@@ -76,15 +85,21 @@ class TopologyDiscovery:
         Waiting for the next refresh is risky, because all nodes that the client knows may have left the cluster by
         then.
         """
-        if self.table is not None and isinstance(outcome, Mapping):
-            epoch = outcome.get("epoch")
-            if isinstance(epoch, int) and epoch > self.table.epoch:
-                self._update(outcome)
+        if self.table is None or not isinstance(outcome, Mapping):
+            return
+        if supersedes(self._version_of(outcome), self._version, self._lineage() or ""):
+            self._update(outcome)
+
+    def _version_of(self, reply: Fields) -> TopologyVersion:
+        """Return the version in a reply. Only its epoch counts unless both the node and the client know lineages."""
+        followed, reported, epoch = self._lineage(), reply.get("lineage"), reply.get("epoch")
+        lineage = reported if isinstance(reported, str) and followed is not None else followed or ""
+        return TopologyVersion(lineage, epoch if isinstance(epoch, int) else 0)
 
     def _update(self, reply: Fields) -> None:
         try:
             table = RoutingTable.from_reply(reply)
         except MalformedReply:
             return  # Ignore an unusable topology. Any node can serve any key.
-        if self.table is None or table.epoch >= self.table.epoch:
-            self.table = self.fresh = table
+        self.table = self.fresh = table
+        self._version = self._version_of(reply)

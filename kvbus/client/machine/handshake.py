@@ -16,6 +16,7 @@ from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields
 from kvbus.core.operations import AWAIT_STOP
+from kvbus.core.topology.lineage import translate_id
 from kvbus.errors import Overloaded
 from kvbus.wire.cbor import dumps
 
@@ -26,6 +27,7 @@ AWAIT_STOP_ID = b"stop"
 AWAIT_STOP_BODY = dumps({"id": AWAIT_STOP_ID, "op": AWAIT_STOP})
 _FIRST_PAUSE_SECONDS = 1.0
 _LONGEST_PAUSE_SECONDS = 30.0
+_OTHER_LINEAGE = "a node of another copy of the cluster answers there"
 
 
 class _PendingHello:
@@ -46,6 +48,10 @@ class Handshakes:
     - At an address in ``expected``, only the given node is accepted.
     - At any other address that the caller supplied (``seeds``), any member of the cluster is accepted.
     - At an address from the topology, only the member that the topology lists there is accepted.
+
+    All accepted nodes have one lineage. If the cluster is restored and adopted, the seeds report another lineage, and
+    the client starts again from them. It never follows a learned address into another lineage, because that address
+    may now belong to a staging copy.
 
     Attributes:
         cluster: The cluster name of the first node that the client used, or None until it has used one.
@@ -73,6 +79,16 @@ class Handshakes:
         self._await_stop_due: dict[str, None] = {}
         # The identities that verified nodes reported, by address.
         self._verified: dict[str, MemberId] = {}
+        # The lineage that the client follows, and the one to which the ids in ``expected`` belong. Both are None until
+        # a node has reported its lineage.
+        self._lineage: str | None = None
+        self._first_lineage: str | None = None
+        # The lineage of the serving node at each seed that was rejected for it.
+        self._other_lineages: dict[str, str] = {}
+
+    def lineage(self) -> str | None:
+        """Return the lineage that the client follows, or None if no node has reported one."""
+        return self._lineage
 
     def connected(self, address: str) -> None:
         """Start the handshake on a new connection."""
@@ -82,7 +98,10 @@ class Handshakes:
     def lost(self, address: str) -> None:
         """Forget a lost connection. A different node may respond at this address next time."""
         self._pending.pop(address, None)
-        self._verified.pop(address, None)
+        self._other_lineages.pop(address, None)
+        if self._verified.pop(address, None) is not None and not self._verified:
+            # A seed that was rejected in favour of this node may be acceptable now.
+            self._repeat_hellos()
         self._await_stop_due.pop(address, None)
         self.reports_leaders.discard(address)
         self.accepts_fragments.discard(address)
@@ -98,15 +117,18 @@ class Handshakes:
         if (table.members, table.node_ids) == (self._members, self._node_ids):
             return {}
         self._members, self._node_ids = table.members, table.node_ids
-        for pending in self._pending.values():
-            pending.due = 0.0
-            self.is_due = True
+        self._repeat_hellos()
         is_alone = len(self._verified) == 1
         reasons = {
-            address: self._mismatch(address, identity, is_alone=is_alone)
+            address: self._mismatch(address, identity, is_alone=is_alone, lineage=self._lineage)
             for address, identity in self._verified.items()
         }
         return self._restart({address: reason for address, reason in reasons.items() if reason})
+
+    def _repeat_hellos(self) -> None:
+        for pending in self._pending.values():
+            pending.due = 0.0
+            self.is_due = True
 
     def names(self) -> dict[str, str]:
         """Return the name of the verified node at each address."""
@@ -139,6 +161,31 @@ class Handshakes:
         pending = self._pending.get(address)
         return None if pending is None else pending.sent_at
 
+    def follow_lineage(self, address: str, reply: Fields) -> dict[str, str] | None:
+        """Start again from the seeds if their replies to the hello show another lineage. Call this before ``verify``.
+
+        The client changes its lineage if it has no other node, or if more seeds serve the new lineage than its own. A
+        node that was left out of a restore can therefore neither hold the client nor capture it.
+
+        Return the reason for each address now rejected, or None if the lineage is unchanged.
+        """
+        self._other_lineages.pop(address, None)
+        lineage = reply.get("lineage")
+        if address not in self._seeds or not isinstance(lineage, str) or self._lineage in (None, lineage):
+            return None
+        if self._mismatch(address, _identity_in(reply), is_alone=True, lineage=lineage):
+            return None
+        if "adopting" in reply:
+            self._pending[address].pause = _FIRST_PAUSE_SECONDS
+        elif lineage and "not_accepted" not in reply:
+            self._other_lineages[address] = lineage
+        votes = sum(each == lineage for each in self._other_lineages.values())
+        if self._verified and votes <= len(self._seeds.intersection(self._verified)):
+            return None
+        self._lineage, self._other_lineages, self._members, self._node_ids = lineage, {}, {}, {}
+        self._repeat_hellos()
+        return self._restart(dict.fromkeys(self._verified, _OTHER_LINEAGE))
+
     def verify(self, address: str, reply: Fields, *, is_alone: bool) -> str:
         """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
 
@@ -150,9 +197,14 @@ class Handshakes:
         if isinstance(error, Mapping) and cast("Fields", error).get("code") == Overloaded.code:
             self._pending[address].pause = _FIRST_PAUSE_SECONDS
             return "it is overloaded"
-        identity = MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
-        reason = self._mismatch(address, identity, is_alone=is_alone)
+        identity, lineage = _identity_in(reply), reply.get("lineage")
+        lineage = lineage if isinstance(lineage, str) else self._lineage
+        reason = self._mismatch(address, identity, is_alone=is_alone, lineage=self._lineage)
+        if not reason and self._lineage not in (None, lineage):
+            reason = _OTHER_LINEAGE
         if not reason:
+            if self._lineage is None:
+                self._lineage = self._first_lineage = lineage
             del self._pending[address]
             self._verified[address] = identity
             self._learn_limits(reply)
@@ -181,7 +233,8 @@ class Handshakes:
             self.connected(address)
         return rejections
 
-    def _mismatch(self, address: str, identity: MemberId, *, is_alone: bool) -> str:
+    def _mismatch(self, address: str, identity: MemberId, *, is_alone: bool, lineage: str | None) -> str:
+        """Return why a client of ``lineage`` rejects the node at ``address``, or an empty string."""
         is_seed = address in self._seeds
         expected = self._expected.get(address) or (MemberId() if is_seed else self._members.get(address, MemberId()))
         cluster = self.cluster or expected.cluster
@@ -189,9 +242,11 @@ class Handshakes:
             return _other_cluster(identity.cluster, cluster)
         if expected.name and identity.name != expected.name:
             return f"{identity.name or 'something else'} answers there, not {expected.name}"
-        if self._node_ids and identity.name not in self._node_ids:
+        if self._node_ids and identity.name not in self._node_ids and lineage == self._lineage:
             return f"{identity.name or 'something else'} answers there, but is not a member of cluster {cluster!r}"
         node_id = expected.node_id or self._node_ids.get(identity.name)
+        if expected.node_id and address in self._expected and lineage != self._first_lineage:
+            node_id = translate_id(expected.node_id, self._first_lineage or "", lineage or "")
         if (
             node_id
             and identity.node_id
@@ -207,6 +262,10 @@ class Handshakes:
             batch_keys = cast("Mapping[str, object]", limits).get("batch_keys")
             if type(batch_keys) is int and batch_keys > 0:
                 self.batch_keys = min(self._frame_keys, batch_keys)
+
+
+def _identity_in(reply: Fields) -> MemberId:
+    return MemberId.from_fields(reply.get("cluster"), reply.get("node"), reply.get("node_id"))
 
 
 def _other_cluster(actual: str, expected: str) -> str:

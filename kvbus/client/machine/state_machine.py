@@ -177,7 +177,7 @@ class ClientMachine:
         self._has_choice = not self._direct or len(addresses) > 1
         self._locality = Locality()
         self._leader_hints = LeaderHints(self.links, self._handshakes.reports_leaders)
-        self._discovery = None if self._direct else TopologyDiscovery()
+        self._discovery = None if self._direct else TopologyDiscovery(self._handshakes.lineage)
         self._retry_policy = RetryPolicy(self.links, self._refresh_topology, is_direct=self._direct)
         self._direct_gets = DirectGets(
             self.links,
@@ -753,6 +753,9 @@ class ClientMachine:
         sent_at = self._handshakes.hello_sent_at(address)
         if sent_at is None:
             return
+        if (rejections := self._handshakes.follow_lineage(address, reply)) is not None:
+            self._refuse(rejections)
+            self._refresh_topology()
         reason = self._handshakes.verify(address, reply, is_alone=not self.links.any_up)
         if reason:
             self._refuse({address: reason})

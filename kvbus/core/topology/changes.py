@@ -39,6 +39,8 @@ from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import BadRequest
 
+_YEAR_2025_SECONDS = 1_735_689_600
+
 
 def add_member(document: Document, member: Member, voter: str) -> Document:
     """Add a node, or update an existing member's addresses, location and voter id. A member keeps its weight.
@@ -353,6 +355,9 @@ def finish_adoption(document: Document, lineage: str, keyspaces: Iterable[Keyspa
     """Record ``lineage``, and raise the revisions of ``keyspaces`` above all that the original cluster has issued.
 
     This cancels a switch of modes, because the images may hold different stages of its copy.
+
+    Clients of version 0.7 and earlier know no lineage, and ignore a topology with a lower epoch than they have seen.
+    The epoch therefore catches up with the seconds since 2025, which grow faster than the epochs of any cluster.
     """
     if document.lineage == lineage:
         return document
@@ -360,7 +365,8 @@ def finish_adoption(document: Document, lineage: str, keyspaces: Iterable[Keyspa
     for keyspace in keyspaces:
         after = set_keyspace(after, replace(keyspace, rev_base=next_rev_base(keyspace.rev_base, now_ms, now_ms)))
     features = tuple(sorted({*after.features, ADOPTION}))
-    return replace(after, epoch=Epoch(document.epoch + 1), lineage=lineage, features=features)
+    epoch = Epoch(max(document.epoch + 1, now_ms // 1000 - _YEAR_2025_SECONDS))
+    return replace(after, epoch=epoch, lineage=lineage, features=features)
 
 
 def with_cp_modes(document: Document, modes: Mapping[str, str]) -> Document:

@@ -19,6 +19,7 @@ from zlib import crc32
 
 from kvbus.core.keyspace import CANCELLED, SWITCHED, DroppedKeyspace, Keyspace
 from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
+from kvbus.core.topology.lineage import TopologyVersion
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
@@ -121,13 +122,18 @@ class Document:
     """
     switch: Switch | None = None
     lineage: str = ""
-    """The lineage of the last adoption that the cluster has completed (see :mod:`kvbus.cluster.lineage`)."""
+    """The lineage of the last adoption that the cluster has completed (see :mod:`kvbus.core.topology.lineage`)."""
     _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
     def copysets(self) -> bool:
         """Whether the cluster was created with ``[cluster] copysets = true``."""
         return COPYSETS in self.features
+
+    @property
+    def version(self) -> TopologyVersion:
+        """The document's lineage and epoch."""
+        return TopologyVersion(self.lineage, self.epoch)
 
     def awaits_adoption(self, lineage: str) -> bool:
         """Return whether a node of ``lineage`` has been adopted, and its cluster has not completed that adoption."""
@@ -251,7 +257,8 @@ class Document:
 
     def check_successor(self, after: Document) -> None:
         """Assert that ``after``, which this node has derived from this document, may follow it."""
-        assert after.epoch == self.epoch + 1
+        assert after.epoch > self.epoch
+        assert after.epoch == self.epoch + 1 or after.lineage != self.lineage, "only an adoption skips epochs"
         assert len(after.entries) >= len(self.entries), "a short id is never reused"
         for old, new in zip(self.entries, after.entries, strict=False):
             assert new.member.name == old.member.name, "a short id always refers to the same member"

@@ -194,6 +194,7 @@ class Topology:
         """
         return {
             "epoch": self.epoch,
+            "lineage": self.state.lineage,
             "hash": "mmh3_x64_128",
             "partitions": self.partitions,
             "nodes": [

@@ -1,18 +1,20 @@
 """Adoption, which turns restored or copied data directories into a cluster of their own.
 
-``kvbus adopt`` moves a directory into a new lineage (see :mod:`kvbus.cluster.lineage`). The node then starts as a copy,
-takes the members' addresses from its file and serves no clients. When all members have met, they decide a topology
-document that raises the revisions and records the lineage, which completes the adoption.
+``kvbus adopt`` moves a directory into a new lineage (see :mod:`kvbus.core.topology.lineage`). The node then starts as
+a copy, takes the members' addresses from its file and serves no clients. When all members have met, they decide a
+topology document that raises the revisions and records the lineage, which completes the adoption.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
-from kvbus.cluster.lineage import lineage_of, translate_id
 from kvbus.config.loader import NodeConfig
+from kvbus.config.overrides import as_recorded
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
+from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.errors import ConfigError
 from kvbus.node.identity import IDENTITY_NAME, IdentityFile, NodeIdentity
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
@@ -46,7 +48,7 @@ def adopt_directory(disk: HeldDisk, config: NodeConfig, token: str) -> bool:
         )
     if (document := TopologyFile(disk, config.data_dir).read(must_exist=identity.is_topology_saved)) is not None:
         # Report a missing address now, instead of at the start.
-        with_file_addresses(document, config)
+        with_file_addresses(document, config, identity.file_settings)
     ReservedSpace(disk).write(lambda: file.save(_in_lineage(identity, lineage)))
     return True
 
@@ -70,22 +72,26 @@ def _in_lineage(identity: NodeIdentity, lineage: str) -> NodeIdentity:
     )
 
 
-def lists_new_addresses(config: NodeConfig, document: Document) -> list[str]:
+def lists_new_addresses(config: NodeConfig, document: Document, file_settings: Mapping[str, str]) -> list[str]:
     """Return the members to which the file gives addresses that the cluster does not know them by.
 
-    A file keeps the addresses with which the cluster was created even after other members have moved.
+    When a member moves, the files of the others keep its earlier addresses, from the creation of the cluster or from
+    its last adoption. An address is therefore new only if the file has been edited. ``file_settings`` holds the values
+    from before any edit.
     """
     stored = {document.entries[node].member.name: document.entries[node].member for node in document.current_members()}
-    founders = {member.name: member for member in document.founders if member.name != config.name}
-    return [
-        member.name
-        for member in config.members
-        if member.name in stored
-        and _addresses(member) not in (_addresses(stored[member.name]), _addresses(founders.get(member.name)))
-    ]
+    founders = {member.name: member for member in document.founders}
+
+    def is_new(member: Member) -> bool:
+        known = [stored[member.name]]
+        if member.name != config.name:
+            known.append(as_recorded(founders.get(member.name, stored[member.name]), file_settings))
+        return _addresses(member) not in map(_addresses, known)
+
+    return [member.name for member in config.members if member.name in stored and is_new(member)]
 
 
-def with_file_addresses(document: Document, config: NodeConfig) -> Document:
+def with_file_addresses(document: Document, config: NodeConfig, file_settings: Mapping[str, str]) -> Document:
     """Return ``document`` with the addresses of the file, if the file has new ones. The epoch is unchanged.
 
     Every node edits its own copy of the document, so all files must list the same members.
@@ -95,7 +101,7 @@ def with_file_addresses(document: Document, config: NodeConfig) -> Document:
             It is also raised if this node has moved and the file has its original address, because the other members
             would keep dialling the recorded one.
     """
-    if not (changed := lists_new_addresses(config, document)):
+    if not (changed := lists_new_addresses(config, document, file_settings)):
         return document
     listed = {member.name: member for member in config.members}
     if changed == [config.name] and _addresses(listed[config.name]) in map(_addresses, document.founders):
@@ -120,5 +126,5 @@ def with_file_addresses(document: Document, config: NodeConfig) -> Document:
     return replace(document, entries=entries, founders=tuple(map(moved, document.founders)))
 
 
-def _addresses(member: Member | None) -> tuple[str, ...]:
-    return () if member is None else (member.client, member.peer, member.gossip)
+def _addresses(member: Member) -> tuple[str, ...]:
+    return member.client, member.peer, member.gossip

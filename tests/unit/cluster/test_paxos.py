@@ -152,3 +152,11 @@ def test_members_that_force_remove_each_other_decide_one_document(seed: int) -> 
     outcomes = [cluster.ask(i, partial(force_remove_members, name=f"n{(i + 1) % 3}"), deadline=40) for i in range(3)]
     run(cluster, outcomes)
     assert 2 in cluster.decided
+
+
+def test_adopted_node_ignores_a_higher_epoch_of_another_lineage() -> None:
+    adopted = replace(first(3), epoch=2, lineage="monday")
+    state = PaxosState(document=adopted, voter="v0")
+    paxos = Paxos(NodeIndex(0), state, lambda state: True, Random(0), lineage=lambda: "monday")
+    paxos.learn(replace(first(3), epoch=9))
+    assert paxos.state.document == adopted

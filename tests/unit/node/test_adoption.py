@@ -4,16 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvbus.cluster.lineage import lineage_of, translate_id
 from kvbus.cluster.paxos import PaxosState
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Member
 from kvbus.core.topology.changes import add_member
+from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.errors import ConfigError
 from kvbus.node.backup.adoption import adopt_directory
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.sim.disk import MemoryDisk
+from kvbus.system.dns import is_same_endpoint
 
 WALL_MS = 1_800_000_000_000
 
@@ -33,12 +34,14 @@ def listing(site, count=3):
     return config(*(member(f"n{number + 1}", site) for number in range(count)))
 
 
-def start(disk, settings, asked=None):
+def start(disk, settings, asked=None, **options):
     def join(addresses, voter, lineage):
         asked.append((list(addresses), lineage))
         return topology_of(listing("old"), None).state, voter
 
-    return DataDirectory(disk, settings, lambda event, fields: None, wall_ms=WALL_MS, join=join)
+    directory = DataDirectory(disk, settings, lambda event, fields: None, wall_ms=WALL_MS, join=join, **options)
+    directory.check_settings(settings)
+    return directory
 
 
 def grown_directory(*changed):
@@ -64,6 +67,30 @@ def test_node_that_has_moved_alone_asks_the_recorded_members():
     asked = []
     start(grown_directory(), config(member("n1", "new"), *listing("old").members[1:]), asked)
     assert asked == [(["old/n2:0", "old/n3:0", "old/n4:0"], "")]
+
+
+def test_node_whose_file_names_the_same_machines_by_host_name_asks_the_recorded_members():
+    asked = []
+    start(grown_directory(), listing("hosts"), asked, is_same_endpoint=lambda one, other: one[-5:] == other[-5:])
+    assert asked == [(["old/n2:0", "old/n3:0", "old/n4:0"], "")]
+
+
+@pytest.mark.parametrize(
+    ("other", "is_same"),
+    [("tcp://localhost:7400", True), ("tcp://localhost:7410", False), ("tcp://127.0.0.2:7400", False)],
+)
+def test_endpoints_are_compared_by_their_numeric_addresses(other, is_same):
+    assert is_same_endpoint("tcp://127.0.0.1:7400", other) is is_same
+
+
+def test_second_adoption_ignores_the_address_that_a_later_member_had_at_the_first():
+    disk = grown_directory()
+    adopt_directory(disk, listing("new", 4), "monday")
+    directory = start(disk, listing("new", 4))
+    document = add_member(replace(directory.topology.state, lineage=lineage_of("monday")), member("n4", "moved"), "v")
+    directory.save_topology(replace(directory.paxos_state, document=document))
+    adopt_directory(disk, listing("new", 4), "tuesday")
+    assert sites(start(disk, listing("new", 4))) == ["new", "new", "new", "moved"]
 
 
 def test_adopted_node_takes_all_addresses_from_its_file_even_after_a_correction():

@@ -145,6 +145,8 @@ def test_a_field_of_another_type_is_rejected(name: str, value: object) -> None:
         value = 1
     if name in ("former_ids", "features", "other_agreements") and value == []:
         value = [1]
+    if name == "adopting_starts" and value == []:
+        value = ["1"]
     if name in ("position", "knows_position") and value is None:
         value = [1, 2, -3]
     with pytest.raises(PeerProtocolError, match=name):

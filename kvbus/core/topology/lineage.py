@@ -7,8 +7,25 @@ decides. Every id of a data directory has a different form in each lineage, so t
 from __future__ import annotations
 
 from hashlib import sha256
+from typing import NamedTuple
 
 _ID_DIGITS = 32
+
+
+class TopologyVersion(NamedTuple):
+    """The lineage and the epoch of a topology document."""
+
+    lineage: str
+    epoch: int
+
+
+def supersedes(offered: TopologyVersion, known: TopologyVersion, lineage: str) -> bool:
+    """Return whether a node or a client of ``lineage`` must replace the topology ``known`` with ``offered``.
+
+    A restore abandons the documents that follow the snapshots, so a higher epoch does not imply a later document. Any
+    document of ``lineage`` therefore supersedes those of other lineages, and is never superseded by them.
+    """
+    return (offered.lineage == lineage, offered.epoch) > (known.lineage == lineage, known.epoch)
 
 
 def lineage_of(token: str) -> str:
