@@ -19,9 +19,12 @@ from kvbus import Client
 from kvbus.gateway.settings import Address
 from tests.live.http_gateway import Http
 from tests.live.local_cluster import local_cluster
+from tests.programs import output_of
+from tests.tidy.tree import CHECKOUT
 
 KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n[keyspaces.shop]\ntyped = true\n'
 KEYSPACES += '[keyspaces.app]\nmode = "cp"\nplacement = "tags"\n'
+KEYSPACES += '[keyspaces.example]\nmode = "cp"\nplacement = "tags"\n'
 RED = "rgb(220, 47, 62)"
 expect.set_options(timeout=30_000)
 
@@ -225,6 +228,26 @@ def test_the_first_screen_shows_an_applications_keys_and_no_two_look_alike(page,
     assert page.locator("#value").evaluate("area => area.scrollHeight <= area.clientHeight")
     page.locator("#prefix").fill(r"\u{00}")
     expect(page.locator("#list-status")).to_have_text("12 keys")
+
+
+def test_the_first_screen_shows_all_data_of_the_feature_flags_example(page, nodes, tmp_path):
+    program = (CHECKOUT / "examples/feature_flags.py").read_text(encoding="utf-8")
+    cluster_url = f"kvbus://{nodes.addresses[0].removeprefix('tcp://')}/example"
+    program, count = re.subn(r'(?m)^URL = ".*"$', f'URL = "{cluster_url}"', program)
+    assert count == 1
+    output_of(sys.executable, "-c", program)
+    page.set_viewport_size({"width": 1366, "height": 768})
+    open_key(page, 'flag/ ("acme", "new checkout")', "example")
+    page.screenshot(path=tmp_path / "example.png")
+    rows = page.locator("#keys button")
+    assert rows.all_inner_texts() == [
+        *(f'audit/ ("acme", "new checkout", {version})' for version in (1, 2)),
+        'flag/ ("acme", "new checkout")',
+        *(f'order/ ("acme", {number})' for number in range(6)),
+    ]
+    expect(rows.last).to_be_in_viewport()
+    flag = {"is_enabled": True, "author": "ben", "version": 2}
+    expect(page.locator("#value")).to_have_value(json.dumps(flag, indent=2))
 
 
 def test_decoded_keys_stay_text_and_are_never_cut_or_alike(page, client):
