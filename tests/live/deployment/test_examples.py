@@ -96,3 +96,9 @@ def test_each_example_is_short_and_listed():
     for path in EXAMPLES.glob("*.py"):
         assert len(path.read_text(encoding="utf-8").splitlines()) < 80
         assert f"]({path.name})" in README
+
+
+def test_the_example_tests_can_be_collected_in_a_checkout():
+    assert "test_box_office.py::" in run(
+        "-m", "pytest", "-q", "--collect-only", "-p", "no:cacheprovider", "examples", folder=CHECKOUT
+    )
