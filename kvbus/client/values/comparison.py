@@ -175,6 +175,9 @@ class Comparison:
                 cause = Cause.SECRET
         elif _is_nan(original) and _is_nan(loaded):
             return ()
+        elif isinstance(original, Enum) and type(original) in self._schema.enums and original.value == loaded:
+            # ``use_enum_values`` converts a member when it is loaded, but not when it is the field's default.
+            return ()
         elif isinstance(original, float) and not isfinite(original):
             cause = Cause.FLOAT
         elif isinstance(original, datetime) and isinstance(loaded, datetime):

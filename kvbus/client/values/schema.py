@@ -37,6 +37,7 @@ class Schema:
     Attributes:
         records: The models and dataclasses that the type contains.
         is_flat: Whether the type contains no record, so that ``==`` finds every difference.
+        enums: The enumerations that the type declares.
         excluded_keys: The keys that a ``TypedDict`` in the type does not store.
         has_untyped_part: Whether the type accepts any JSON somewhere, as ``Any`` and a bare ``dict`` do.
         has_ambiguous_alias: Whether the alias of some field is the name of another field of the same class.
@@ -46,6 +47,7 @@ class Schema:
     def __init__(self, root: Node) -> None:
         self.records: dict[type, Record] = {}
         self.is_flat = _is_flat(root)
+        self.enums: set[type] = set()
         self.excluded_keys: set[str] = set()
         self.has_untyped_part = self.has_ambiguous_alias = self.has_field_without_init = False
         self._definitions: list[Node] = root.get("definitions", [])
@@ -73,6 +75,8 @@ class Schema:
         for node in _nodes(root):
             if node["type"] in _RECORD_TYPES:
                 self.records.setdefault(node["cls"], _record(node))
+            elif node["type"] == "enum":
+                self.enums.add(node["cls"])
             elif node["type"] == "any":
                 self.has_untyped_part = True
             elif node["type"] in _FIELD_LISTS:

@@ -139,6 +139,10 @@ class Reading(BaseModel, ser_json_inf_nan="strings"):
     value: float
 
 
+class Pen(BaseModel, use_enum_values=True):
+    colour: Colour = Colour.RED
+
+
 class Tree(BaseModel):
     children: list["Tree"] = []
 
@@ -288,6 +292,7 @@ def test_these_values_come_back_equal(kind, value):
         (Stamped, Stamped("a", NOON), {"name": "a", "at": "2030-01-01T12:00:00Z", "payment": None}),
         (money_type(lambda money: money.cents), Money(150), 150),
         (float, 1, 1),
+        (Pen, Pen(), {"colour": 1}),
         (Reading, Reading(value=float("nan")), {"value": "NaN"}),
         (datetime, datetime(2030, 10, 27, 2, 30, tzinfo=RepeatedHour()), "2030-10-27T02:30:00+02:00"),
     ],
