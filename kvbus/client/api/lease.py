@@ -115,7 +115,7 @@ class Lease:
         self._name = f"{kind} {settings.key.decode(errors='backslashreplace')!r}"
         self._keys = settings.lock_keys()
         # The key that this lease holds, or has last tried to write.
-        self._key = self._keys[0]
+        self._key: bytes = self._keys[0]
         self._ttl_seconds = settings.ttl_ms / 1000
         self.token = 0
         self.loss: str | None = None
@@ -228,7 +228,9 @@ class Lease:
         if not (own or free):
             self._taken_at = self._clock()
         for key in own or (self._in_order_of_attempts(free) if may_take else ()):
-            self._key = key
+            if key != self._key:
+                # The revision of an earlier attempt must not be used to delete another holder's key.
+                self._key, self._rev, self.token = key, 0, 0
             if (yield from self._take(replies[key], deadline)):
                 return True
         return False
