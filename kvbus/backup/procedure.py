@@ -12,7 +12,7 @@ surviving node that has the most of it, without any quorum.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count, product
@@ -33,6 +33,8 @@ _ROUNDS = 8
 """The backup fails after this many rounds without progress, which is long enough for an election or a restart."""
 _ROUNDS_BEFORE_SALVAGE = 4
 """A salvage waits for fewer rounds, because each round lasts until the requests to the absent members time out."""
+_CONCURRENT_KEYSPACES = 4
+"""Each of these keyspaces uses one of the 16 pins that a node has for all backups."""
 _PAUSE_DEADLINE_MS, _UNPIN_DEADLINE_MS, _MARKER_DEADLINE_MS, _DEADLINE_MS = 1000, 1000, 2000, 10_000
 
 
@@ -184,9 +186,27 @@ class Backup:
             yield from self._back_up_groups(grouped, survey)
         # If a keyspace was added again with Raft groups, the step above may have backed it up or discarded its entry.
         self._begin({name: each for name, each in selected.items() if name not in self._exported})
-        for name, keyspace in selected.items():
+        modes = {name: each["mode"] for name, each in selected.items() if len(self._exported[name]) < self._partitions}
+        if len(modes) > 1:
+            yield from self._export_concurrently(modes, survey)
+        for name, mode in modes.items():
             if len(self._exported[name]) < self._partitions:
-                survey = yield from self._back_up_partitions(name, keyspace["mode"], survey)
+                survey = yield from self._back_up_partitions(name, mode, survey)
+
+    def _export_concurrently(self, modes: Mapping[str, str], survey: Survey) -> Procedure[None]:
+        """Export several keyspaces at a time, because a small one spends its time waiting for round trips.
+
+        The first error ends this pass, and leaves the unfinished partitions to the retries of one keyspace at a time.
+        """
+        waiting = deque(modes)
+
+        def work() -> Procedure[None]:
+            while waiting:
+                name = waiting.popleft()
+                if any((yield from self._export_offered(name, survey.offers(modes[name]), Counter()))):
+                    waiting.clear()
+
+        yield Parallel([work() for _ in range(_CONCURRENT_KEYSPACES)])
 
     def _find_restores(self, keyspaces: Sequence[str], survey: Survey) -> Procedure[None]:
         """Look for the markers of unfinished restores.
@@ -315,26 +335,14 @@ class Backup:
 
         Return the latest survey, so that the next keyspace does not wait again for a member that has failed.
         """
-        done, idle_rounds = self._exported[name], 0
+        done, before, idle_rounds = self._exported[name], 0, 0
         attempts: Counter[tuple[int, str]] = Counter()
         while True:
-            before, offers = len(done), survey.offers(mode)
-            chosen: dict[int, str] = {}
-            load: Counter[str] = Counter()
-            for partition in sorted(offers.keys() - done.keys()):
-                _, _, node = min((attempts[partition, each], load[each], each) for each in offers[partition])
-                chosen[partition] = node
-                load[node] += 1
-                attempts[partition, node] += 1
-            errors: list[ClientError | None] = yield Parallel(
-                [
-                    self._pin_and_export(node, [name], each, {"stale": self._options.allows_stale})
-                    for node, each in _by_node(chosen).items()
-                ]
-            )
+            offers = survey.offers(mode)
+            errors = yield from self._export_offered(name, offers, attempts)
             if len(done) == self._partitions:
                 return survey
-            idle_rounds = 0 if len(done) > before else idle_rounds + 1
+            before, idle_rounds = len(done), 0 if len(done) > before else idle_rounds + 1
             may_salvage = self._options.allows_stale and survey.replies and offers.keys() <= done.keys()
             if may_salvage and idle_rounds >= self._max_idle_rounds(survey):
                 yield from self._salvage([name], mode, survey, self._salvage_survey)
@@ -343,6 +351,25 @@ class Backup:
                 raise self._incomplete(name, next(filter(None, errors), None), survey)
             yield Sleep(_RETRY_SECONDS)
             survey = yield from survey_members(only=self._options.node)
+
+    def _export_offered(
+        self, name: str, offers: Mapping[int, Sequence[str]], attempts: Counter[tuple[int, str]]
+    ) -> Procedure[list[ClientError | None]]:
+        """Try once to export each unfinished partition, from the owner that has been tried least often."""
+        chosen: dict[int, str] = {}
+        load: Counter[str] = Counter()
+        for partition in sorted(offers.keys() - self._exported[name].keys()):
+            _, _, node = min((attempts[partition, each], load[each], each) for each in offers[partition])
+            chosen[partition] = node
+            load[node] += 1
+            attempts[partition, node] += 1
+        errors: list[ClientError | None] = yield Parallel(
+            [
+                self._pin_and_export(node, [name], each, {"stale": self._options.allows_stale})
+                for node, each in _by_node(chosen).items()
+            ]
+        )
+        return errors
 
     def _max_idle_rounds(self, survey: Survey) -> int:
         """Return the number of rounds to wait for partitions that no node offers."""

@@ -1,13 +1,14 @@
 """The cost of a backup follows its data, and not the number of keyspaces multiplied by partitions or timeouts."""
 
 from collections import Counter
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvbus.backup.procedure import _CONCURRENT_KEYSPACES
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError
 from kvbus.node.backup.pins import Pin
@@ -36,6 +37,13 @@ def test_empty_partitions_cost_no_requests(mode):
     assert requests["export"] <= len(NAMES) * (NODES + KEYS)
 
 
+def test_several_ap_keyspaces_are_exported_at_a_time():
+    (world, _), requests = filled_world("ap"), []
+    back_up(world, requests.append)
+    changes = [{"pin": 1, "unpin": -1}.get(each.operation, 0) for each in requests if each.node == "n1"]
+    assert 1 < max(accumulate(changes)) <= _CONCURRENT_KEYSPACES
+
+
 def test_a_backup_is_complete_if_nodes_report_no_empty_partitions(monkeypatch):
     world, rows = filled_world("cp")
     monkeypatch.setattr(Pin, "empty_after", lambda *_: [])
@@ -60,7 +68,7 @@ def test_only_partitions_without_stored_unapplied_or_corrupt_records_are_empty(p
     assert empty == (expected[: len(empty)] if corrupt else expected)
 
 
-def test_only_one_keyspace_waits_for_a_member_that_fails_during_the_backup():
+def test_later_keyspaces_do_not_wait_for_a_member_that_fails_during_the_backup():
     (world, rows), pinned = filled_world("ap"), []
 
     def fail_at_first_pin(request):
@@ -70,7 +78,7 @@ def test_only_one_keyspace_waits_for_a_member_that_fails_during_the_backup():
                 world.kill("n3")
 
     assert back_up(world, fail_at_first_pin)[1] == rows
-    assert pinned == ["default"]
+    assert sorted(set(pinned)) == NAMES[:_CONCURRENT_KEYSPACES]
 
 
 def test_a_salvage_asks_the_lost_members_for_their_ranks_only_once():
