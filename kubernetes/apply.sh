@@ -22,6 +22,14 @@ if [ -z "$replicas" ]; then
 {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kvbus-placement"}, "data": {"copysets": "true"}}
 EOF
   fi
+  # An adoption waits for all members, so the copy of a larger cluster needs a pod for each restored volume.
+  if [ -n "$(kubectl get configmap kvbus-adopt --ignore-not-found --output name "$@")" ]; then
+    volumes=$(kubectl get persistentvolumeclaim --output name "$@" |
+      awk -F - '/\/data-kvbus-[0-9]+$/ && $NF >= count { count = $NF + 1 } END { print count + 0 }')
+    awk -v volumes="$volumes" '/^  replicas:/ && $2 < volumes { $0 = "  replicas: " volumes } { print }' "$file" |
+      kubectl apply --filename - "$@"
+    exit
+  fi
   exec kubectl apply --filename "$file" "$@"
 fi
 
