@@ -4,27 +4,36 @@ import os
 import shutil
 import signal
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import count, permutations
-from time import sleep
+from pathlib import Path
+from time import monotonic, sleep
 
 import pytest
+import redis
 
-from kvbus import Client
+from kvbus import Client, LockLost
+from kvbus.config.schema import read_toml
 from kvbus.errors import KvbusError
+from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness
+from kvbus.local.toml_writer import toml_text
 from kvbus.node.identity import IdentityFile
 from kvbus.runtime.disk.os_disk import OsDisk
-from tests.live.local_cluster import run_kvbus, unstarted_cluster
+from tests.live.bulk_data import empty_directory, wait_until_filled
+from tests.live.local_cluster import local_cluster, run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.processes import children
+from tests.live.redis_gateway import redis_gateway
 
 NAMES = ("n1", "n2", "n3")
 SPACES = ("default", "bank")
 SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n[security]\nkeys = "{keys}"\n'
 DEADLINE_MS = 20_000
 PATIENCE_SECONDS = 90
+OPEN_SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
+GRACE_SECONDS, REBUILD_SECONDS = 15, 60
 
 
 class Load:
@@ -79,8 +88,8 @@ def await_ready(nodes, names=NAMES):
     wait_for(lambda: all(each.get("ready") for each in states()), states, seconds=PATIENCE_SECONDS, pause_seconds=0.2)
 
 
-def adopt(nodes, name):
-    return run_kvbus("adopt", "--config", nodes.node(name).config, "--token", "staging")
+def adopt(nodes, name, token="staging"):
+    return run_kvbus("adopt", "--config", nodes.node(name).config, "--token", token)
 
 
 def start_copy(copy, images, order, apart_seconds):
@@ -151,7 +160,7 @@ def roll_back(nodes, name, image):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_majority_serves_while_a_diverged_node_stays_apart(tmp_path):
-    with unstarted_cluster(tmp_path / "c", settings='[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n') as nodes:
+    with unstarted_cluster(tmp_path / "c", settings=OPEN_SETTINGS) as nodes:
 
         def write(key):
             with nodes.client("n1", deadline_ms=DEADLINE_MS) as client:
@@ -184,3 +193,147 @@ def test_majority_serves_while_a_diverged_node_stays_apart(tmp_path):
             for space in SPACES:
                 assert client.get(b"kept", keyspace=space).value == b"kept"
         assert nodes.terminate("n3") == 0
+
+
+class Application:
+    """Keeps one client, one gateway connection, a watch in each mode and a lock open."""
+
+    def __init__(self, client, gateway):
+        self._client, self._gateway = client, gateway
+        self.written, self._watched = [], {}
+        for space in SPACES:
+            changes = client.watch("step", keyspace=space)
+            threading.Thread(target=self._follow, args=(space, changes), daemon=True).start()
+        self._lock = client.lock("leader", ttl_ms=5000, timeout_ms=1000, keyspace="bank")
+        self._lock.acquire()
+
+    def _follow(self, space, changes):
+        for change in changes:
+            self._watched[space, change.key] = change.value
+
+    def is_watched(self, key, value):
+        return all(self._watched.get((space, key)) == value for space in SPACES)
+
+    def _hold_lock(self):
+        if not self._lock.is_held:
+            token = self._lock.token
+            with suppress(LockLost, RuntimeError):
+                self._lock.release()
+            lock = self._client.lock("leader", ttl_ms=5000, timeout_ms=1000, keyspace="bank")
+            lock.acquire()
+            assert lock.token > token
+            self._lock = lock
+
+    def assert_works(self, step):
+        """Assert that every part works within the grace period."""
+        key, errors, started_at = f"step {step}".encode(), [], monotonic()
+
+        def works():
+            try:
+                for space in SPACES:
+                    self._client.put(key, key, keyspace=space)
+                self._gateway.set(key + b" gateway", key)
+                self._hold_lock()
+            except (KvbusError, redis.ResponseError) as error:
+                errors.append(error)
+                return False
+            return True
+
+        wait_for(works, lambda: (step, errors[-1]), seconds=GRACE_SECONDS, pause_seconds=0.2)
+        wait_for(lambda: self.is_watched(key, key), step, seconds=GRACE_SECONDS, pause_seconds=0.1)
+        assert monotonic() - started_at < GRACE_SECONDS, step
+        self.written.append(key)
+        return key
+
+
+def assert_has(nodes, keys):
+    for name in nodes.names:
+        with nodes.client(name, deadline_ms=DEADLINE_MS) as client:
+            for space in SPACES:
+                assert [reply.values for reply in client.get_many(keys, keyspace=space)] == [[key] for key in keys]
+            assert [reply.value for reply in client.get_many([key + b" gateway" for key in keys])] == keys
+
+
+def take_images(nodes, folder):
+    for name in nodes.names:
+        take_image(nodes, name, folder / name)
+
+
+def restore_and_adopt(nodes, images, token):
+    for name in nodes.names:
+        shutil.rmtree(nodes.data(name))
+        shutil.copytree(images / name, nodes.data(name))
+        assert "is adopted" in adopt(nodes, name, token).stdout
+        nodes.launch(name)
+    await_ready(nodes, nodes.names)
+
+
+def rebuild(nodes, name):
+    nodes.kill(name)
+    empty_directory(nodes, name)
+    started_at = monotonic()
+    nodes.launch(name)
+    await_ready(nodes, nodes.names)
+    assert monotonic() - started_at < REBUILD_SECONDS
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_application_outlives_a_restore_and_the_faults_that_follow_it(tmp_path):
+    with local_cluster(tmp_path / "first" / "cluster", settings=OPEN_SETTINGS, room=1) as nodes:
+        folder, expected = str(nodes.folder), ClusterFolder(nodes.folder).member_ids()
+        with (
+            Client(nodes.addresses, deadline_ms=2000, expected=expected) as client,
+            redis_gateway(nodes.addresses) as gateway,
+            gateway.client(single_connection_client=True) as connection,
+        ):
+            application = Application(client, connection)
+            nodes.command("add")
+            wait_until_filled(nodes, "n4")
+            application.assert_works("growth")
+            take_images(nodes, tmp_path / "monday")
+            for keyspace in ("a", "b", "c"):
+                assert run_kvbus("keyspace", "add", keyspace, "--dir", folder).returncode == 0
+            undone = application.assert_works("undone")
+            application.written.remove(undone)
+            for name in nodes.names:
+                nodes.kill(name)
+            restore_and_adopt(nodes, tmp_path / "monday", "monday")
+            application.assert_works("restore")
+            wait_for(lambda: application.is_watched(undone, None), seconds=GRACE_SECONDS)
+
+            assert run_kvbus("fault", "hang", "n1", "--seconds", "600", "--dir", folder).returncode == 0
+            application.assert_works("hang")
+            nodes.signal("n1", signal.SIGCONT)
+            await_ready(nodes, nodes.names)
+            rebuild(nodes, "n2")
+            application.assert_works("rebuild")
+            assert_has(nodes, application.written)
+
+            take_images(nodes, tmp_path / "tuesday")
+            with unstarted_cluster(tmp_path / "second" / "cluster", nodes=4, settings=OPEN_SETTINGS) as moved:
+                restore_and_adopt(moved, tmp_path / "tuesday", "tuesday")
+                rebuild(moved, "n3")
+                assert_has(moved, application.written)
+                later = application.assert_works("second adoption")
+                with moved.client("n1") as reader:
+                    assert reader.get(later).values == []
+            assert_has(nodes, application.written)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_members_change_to_host_names_one_at_a_time(tmp_path):
+    with local_cluster(tmp_path, settings=OPEN_SETTINGS) as nodes:
+        assert run_kvbus("keyspace", "add", "other", "--dir", str(tmp_path)).returncode == 0
+        for name in NAMES:
+            nodes.stop(name)
+            path = Path(nodes.node(name).config)
+            settings = read_toml(path)
+            for member in settings["cluster"]["initial_members"]:
+                member |= {key: member[key].replace("127.0.0.1", "localhost") for key in ("client", "peer", "gossip")}
+            path.write_text(toml_text(settings), encoding="utf-8")
+            nodes.launch(name)
+            await_ready(nodes)
+        with nodes.client("n1") as client:
+            assert all("localhost" in each["client"] for each in client.topology()["nodes"])

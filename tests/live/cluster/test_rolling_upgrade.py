@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -24,14 +25,15 @@ from tests.live.bulk_data import (
     wait_until_filled,
     write_bulk_data,
 )
-from tests.live.local_cluster import LocalCluster, run_kvbus
+from tests.live.local_cluster import LocalCluster, run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.threads import in_threads
 from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "4c37147a"
+LATEST_RELEASE = "2453fcea"
+WITHOUT_ADOPTION = "4c37147a"
 WITHOUT_POSITIONS = "90804ebf"
 WITHOUT_HANG_DETECTION = "48741ce0"
 WITHOUT_SORTED_LOADS = "d7f1b7ea"
@@ -45,16 +47,15 @@ MIXED_SECONDS = 2
 
 def with_code_of(folder, commit):
     """Return the cluster in ``folder`` with the commands of ``commit``. The nodes that they start use that code too."""
-    source = folder.parent / commit
+    return LocalCluster(folder, partial(run_code_of, folder.parent / commit))
+
+
+def run_code_of(source, arguments):
     environment = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(map(str, (source, source / "modes", source / "storage"))),
     }
-    command = [sys.executable, "-m", "kvbus"]
-    return LocalCluster(
-        folder,
-        lambda arguments: subprocess.check_output([*command, *arguments], cwd=source, env=environment, text=True),
-    )
+    return subprocess.check_output([sys.executable, "-m", "kvbus", *arguments], cwd=source, env=environment, text=True)
 
 
 @contextmanager
@@ -160,6 +161,7 @@ def upgrade_all(cluster):
         *(
             pytest.param(each, marks=pytest.mark.long)
             for each in (
+                WITHOUT_ADOPTION,
                 WITHOUT_POSITIONS,
                 WITHOUT_HANG_DETECTION,
                 WITHOUT_SORTED_LOADS,
@@ -175,6 +177,27 @@ def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
         upgrade_all(cluster)
         assert [name for name in cluster.names if identity(cluster, name).keys() & {"filling", "rebuilt_in"}] == []
         assert all(identity(cluster, name)["met_founders"] for name in cluster.names)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_cluster_that_the_latest_release_has_adopted_is_upgraded_without_a_rebuild(tmp_path):
+    with old_cluster(tmp_path, LATEST_RELEASE) as original:
+        with_code_of(original.folder, LATEST_RELEASE).command("add")
+        wait_until_filled(original, "n4")
+        original.down()
+    with unstarted_cluster(tmp_path / "moved", nodes=4, settings=f'{SETTINGS}[cluster]\nname = "c"\n') as cluster:
+        for name in cluster.names:
+            shutil.copytree(original.data(name), cluster.data(name), dirs_exist_ok=True)
+            run_code_of(
+                tmp_path / LATEST_RELEASE, ["adopt", "--config", cluster.node(name).config, "--token", "monday"]
+            )
+        with_code_of(cluster.folder, LATEST_RELEASE).command("up")
+        assert not any(is_upgraded(cluster, name) for name in cluster.names)
+        with load(cluster):
+            upgrade_all(cluster)
+            assert not any(identity(cluster, name).keys() & {"filling", "rebuilt_in"} for name in cluster.names)
+            upgrade(cluster, "n2", empty=True)
 
 
 @pytest.mark.long
