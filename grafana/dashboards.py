@@ -323,7 +323,7 @@ def storage() -> Dashboard:
         ),
         graph(
             "Level 0 depth",
-            "Overlapping sorted runs in level 0. Writes are throttled when there are more than 16.",
+            "Overlapping sorted runs in level 0. Large values keep up to 13. Writes are throttled above 16.",
             {"{{instance}}": "max by (instance) (kvbus_level0_depth)"},
         ),
         graph(

@@ -22,6 +22,7 @@ _HEAVY = (
     "unit/storage/test_lsm_model.py",
     "unit/storage/test_memory_engine.py",
     "unit/storage/test_row_cache.py",
+    "unit/storage/test_tiers.py",
     "unit/storage/test_verification.py",
     "unit/testing/test_linearizability_search.py",
     "unit/wire/test_item_limits.py",

@@ -27,6 +27,7 @@ class EngineSettings:
         flush_age_s: The age in seconds at which data in memory is flushed to tables.
         compaction_bytes_s: The limit on compaction reads, in bytes per second.
         max_load_bytes: A limit on the batches of sorted loads, which the simulator sets. The value 0 disables them.
+        has_tiny_levels: Whether a few kilobytes should reach every kind of compaction, which the simulator sets.
     """
 
     sync: Literal["batch", "interval", "none"] = "batch"
@@ -36,6 +37,7 @@ class EngineSettings:
     flush_age_s: float = 3600.0
     compaction_bytes_s: int = 64 << 20
     max_load_bytes: int | None = None
+    has_tiny_levels: bool = False
 
 
 class ReadPath(TypedDict):

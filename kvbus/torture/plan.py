@@ -43,7 +43,7 @@ WORKLOADS = (
     "retry_writes",
 )  # fmt: skip
 """The workloads that a swarm plan may run in addition to puts and gets."""
-_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "racks", "sync")
+_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "tiny_levels", "racks", "sync")
 _SWARM_FAULTS = (
     "force_remove",
     "add_keyspace",
@@ -159,11 +159,11 @@ class Plan:
 
     In an overload plan, ``rate`` applies to the light clients, and ``keys`` is the batch size of the heavy clients.
 
-    A swarm plan has seven more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    A swarm plan has eight more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
     ``copysets`` selects the placement with few replica sets. ``small_logs`` makes lagging members catch up from the
     Raft archive. ``racks`` is the number of racks that the initial members are in, or 0 if all nodes share one.
-    ``sync`` is the durability setting.
+    ``sync`` is the durability setting. ``tiny_levels`` makes a few kilobytes reach every kind of compaction.
     """
 
     seed: int
@@ -183,6 +183,7 @@ class Plan:
     workloads: tuple[str, ...] = ()
     copysets: bool = False
     small_logs: bool = False
+    tiny_levels: bool = False
     racks: int = 0
     sync: Literal["batch", "interval", "none"] = "batch"
 

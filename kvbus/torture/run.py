@@ -75,7 +75,9 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
         keyspaces=swarm_keyspaces(plan) if is_swarm else {"default": _keyspace(plan)},
-        storage=replace(STORAGE, max_load_bytes=_max_load_bytes(plan), sync=plan.sync),
+        storage=replace(
+            STORAGE, max_load_bytes=_max_load_bytes(plan), sync=plan.sync, has_tiny_levels=plan.tiny_levels
+        ),
         limits=Limits() if is_swarm else _limits(plan), slow_cpus=is_overload,
         tombstone_grace_seconds=OVERLOAD_GRACE_SECONDS if is_overload else _GRACE_SECONDS,
         sites=plan.site_layout(), racks=plan.rack_layout(), prunable_actors=_PRUNABLE_ACTORS,

@@ -36,6 +36,7 @@ _MINIMUMS = {
     "level1_bytes": 1024,
     "level_ratio": 2,
     "guard_bytes": 1024,
+    "large_record_bytes": 1,
     "compaction_bytes_s": 1024,
 }
 
@@ -139,6 +140,12 @@ class EngineOptions:
     smaller value means shorter compactions and smaller tables.
     """
 
+    large_record_bytes: int = 512
+    """The mean size of keys and records from which a large keyspace gets tiered compactions. The default is 512.
+
+    Tiers write about a third as much as levels do, but need more disk space, and a read has more runs to search.
+    """
+
     compaction_bytes_s: int = 64 * _MIB
     """The limit on the average read rate of compactions. The minimum is 1024 and the default is 64 MiB per second.
 
@@ -159,7 +166,7 @@ class EngineOptions:
         Raises:
             ConfigError: A setting is out of range.
         """
-        return cls(
+        options = cls(
             sync=settings.sync,
             interval_ms=settings.interval_ms,
             memory_bytes=settings.memory_bytes,
@@ -170,6 +177,7 @@ class EngineOptions:
             compaction_bytes_s=settings.compaction_bytes_s,
             max_load_bytes=settings.max_load_bytes,
         )
+        return options.with_tiny_levels() if settings.has_tiny_levels else options
 
     def __post_init__(self) -> None:
         if self.sync not in _POLICIES:
@@ -181,6 +189,12 @@ class EngineOptions:
                 raise ConfigError(f"{name} = {getattr(self, name)}: choose {bound} or more")
         if not self.segment_age_s > 0:
             raise ConfigError(f"segment_age_s = {self.segment_age_s}: choose more than 0")
+
+    def with_tiny_levels(self) -> EngineOptions:
+        """Return options with which a few kilobytes of small records reach the deep levels and the tiers."""
+        return replace(
+            self, level0_runs=2, level1_bytes=1024, table_bytes=1024, guard_bytes=1024, large_record_bytes=16
+        )
 
     def fitted(self, reserve_bytes: int) -> EngineOptions:
         """Return options with which a flush or a typical compaction needs at most half of the disk reserve."""

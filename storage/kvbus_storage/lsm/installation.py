@@ -10,8 +10,8 @@ from kvbus.errors import CorruptionError, ReadOnly, WorkerDied
 from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.lsm.catalog import Catalog
-from kvbus_storage.lsm.compaction_picker import choose_guards
 from kvbus_storage.lsm.manifest_format import VersionEdit
+from kvbus_storage.lsm.shape.guards import choose_guards
 from kvbus_storage.lsm.throttling import Throttle
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import compress, pairwise
 
 from kvbus.core.keyspace import key_range
@@ -20,6 +20,8 @@ from kvbus_storage.table.table import Table
 
 LEVELS = 7
 """The number of levels. Level 6 is the last one and has no size limit."""
+_FEW_RUNS = 6
+"""A lookup tries up to this many runs one by one. With more, it first narrows them down by its guard interval."""
 
 
 class Run:
@@ -49,6 +51,11 @@ class Run:
     def overlapping(self, first: bytes, last: bytes) -> list[Table]:
         """Return the tables whose key ranges overlap ``first`` to ``last``, inclusive."""
         return self.tables[bisect_left(self.last_keys, first) : bisect_right(self.first_keys, last)]
+
+    def has_tables_in(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether a table may have keys with ``start <= key < end``. An ``end`` of None is no limit."""
+        index = bisect_left(self.last_keys, start)
+        return index < len(self.tables) and (end is None or self.first_keys[index] < end)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Chunk]:
         """Yield the entries with ``start <= key < end`` in order, omitting deleted ranges."""
@@ -83,6 +90,7 @@ class Levels:
 
     runs: tuple[Run, ...] = ()
     guards: tuple[bytes, ...] = ()
+    _interval_runs: dict[int, list[Run]] = field(default_factory=dict[int, list[Run]], compare=False, repr=False)
 
     def tables(self) -> Iterator[Table]:
         for run in self.runs:
@@ -120,7 +128,7 @@ class Levels:
             CorruptionError: A block is corrupt.
         """
         hashed = hash_key(key)
-        for run in self.runs:
+        for run in self.runs if len(self.runs) <= _FEW_RUNS else self._runs_near(key):
             tables = run.tables
             index = bisect_left(run.last_keys, key)
             if index == len(tables):
@@ -139,6 +147,15 @@ class Levels:
                 return record
             filter_stats.false_positives += 1
         return None
+
+    def _runs_near(self, key: bytes) -> list[Run]:
+        """Return the runs that have tables in the guard interval of ``key``. Tiers elsewhere then cost it nothing."""
+        interval = bisect_right(self.guards, key)
+        if (runs := self._interval_runs.get(interval)) is None:
+            start = self.guards[interval - 1] if interval else b""
+            end = self.guards[interval] if interval < len(self.guards) else None
+            runs = self._interval_runs[interval] = [run for run in self.runs if run.has_tables_in(start, end)]
+        return runs
 
     def find_many(self, keys: list[bytes], filter_stats: FilterStats) -> dict[bytes, bytes]:
         """Return the result of :meth:`find` for those of the sorted ``keys`` that a table has.
@@ -201,8 +218,8 @@ class Levels:
         return path
 
     def scan(self, start: bytes, end: bytes) -> list[Iterator[Chunk]]:
-        """Return an iterator over the key range for each run, newest run first."""
-        return [run.scan(start, end) for run in self.runs]
+        """Return an iterator over the key range for each run that overlaps it, newest run first."""
+        return [run.scan(start, end) for run in self.runs if run.has_tables_in(start, end)]
 
     def without(self, deleted_ranges: Iterable[tuple[int, bytes, bytes]]) -> Levels:
         """Return a copy with the ``(table number, start, end)`` range deletions applied."""

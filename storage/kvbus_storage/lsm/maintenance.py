@@ -13,7 +13,8 @@ The batches of sorted loads take turns with flushes, and precede compactions. Th
 writers down.
 
 A compaction starts only if its output fits on the disk. If none fits, or the disk is nearing its reserve, single tables
-are rewritten without their garbage (:mod:`.reclamation`).
+are rewritten without their garbage (:mod:`.reclamation`). Tables with much garbage are also rewritten
+when no compaction is due.
 
 If the engine's fsyncs run in the background, a result is installed only while no fsync is in flight, and the next job
 starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_sync` continues this work after each
@@ -57,7 +58,8 @@ from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
-from kvbus_storage.lsm.reclamation import Reclaimer
+from kvbus_storage.lsm.reclamation import Reclaimer, RoutineReclaimer, min_garbage_share
+from kvbus_storage.lsm.shape.guards import guards_in
 from kvbus_storage.lsm.throttling import Throttle, WriteLimit
 from kvbus_storage.options import MANY_TOMBSTONES, EngineOptions
 from kvbus_storage.raft_log import SegmentRaftLog
@@ -121,6 +123,7 @@ class Maintenance:
         self._raft_log = raft
         self._picker = CompactionPicker(options)
         self._reclaimer = Reclaimer()
+        self._routine_reclaimer = RoutineReclaimer(clock)
         self._clock = clock
         self._submitted_at = 0.0
         self._tombstones_flushed_at = -inf
@@ -314,7 +317,8 @@ class Maintenance:
         # In a deep level 0, one compaction frees the space of many rewrites.
         if picker.lacks_space or (reclaims and not self.throttle.is_compaction_starved(self._depth_to_compact)):
             room_share = 0 if picker.lacks_space else (reserve.room_bytes or 0) / max(reserve.size_bytes, 1)
-            rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes, room_share)
+            min_share = min_garbage_share(room_share)
+            rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes, min_share)
             if rewrite is not None:
                 return rewrite
         compaction = self._pick_compaction()
@@ -323,6 +327,12 @@ class Maintenance:
             logger.warning("the manual compaction ended early, because the disk has no space for its next step")
             self._installer.failures += 1
             self.manual_compaction = None
+        # Picking a compaction may have edited the manifest, after which no job can start.
+        if compaction is None and not reclaims and self._can_submit():
+            written_bytes = self.flushed_bytes + self._memtables.data_bytes
+            return self._routine_reclaimer.pick(
+                self._catalog.levels, self._corrupt_tables, picker.max_bytes, picker.options, written_bytes
+            )
         return compaction
 
     def _expects_tombstones(self) -> bool:
@@ -514,7 +524,7 @@ class Maintenance:
 
     @property
     def _depth_to_compact(self) -> int:
-        return self._picker.depth(self._catalog.levels, self._corrupt_tables)
+        return self._picker.backlog(self._catalog.levels, self._corrupt_tables)
 
     def _can_submit(self) -> bool:
         """Return whether the worker can accept a job."""
@@ -532,7 +542,7 @@ class Maintenance:
         return OutputPlan(
             first_number=self._catalog.next_number,
             lsn=lsn,
-            guards=self._catalog.levels.guards if level < 2 else (),
+            guards=guards_in(level, self._catalog.levels.guards),
             table_bytes=options.table_bytes if level else options.level0_table_bytes,
             block_bytes=options.block_bytes_in(level, self._catalog.table_bytes),
             compression=options.compression,
@@ -719,6 +729,7 @@ class Maintenance:
         self.range_tombstones = [tombstone for tombstone in self.range_tombstones if tombstone.lsn > frozen.lsn]
         self._flushes_out_of_space = 0
         self._reclaimer.request_pass()
+        self._routine_reclaimer.request_pass()
         if sum(meta.tombstones for meta in metas) >= MANY_TOMBSTONES:
             self._tombstones_flushed_at = self._clock()
         self.flushed_bytes += sum(meta.size_bytes for meta in metas)

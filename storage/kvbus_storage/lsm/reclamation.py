@@ -2,12 +2,16 @@
 
 An ordinary compaction needs free space for all its inputs, and it does not know which of them hold garbage. A rewrite
 needs space only for the live records of one table, whatever the shape of the tree is.
+
+A disk with room needs rewrites too. The picker sees only the sizes of levels and the number of tombstones, so it would
+never free large records that a few small entries hide.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import accumulate
 
@@ -15,6 +19,7 @@ from kvbus.errors import CorruptionError
 from kvbus_storage.lsm.compaction_picker import Compaction
 from kvbus_storage.lsm.levels import Levels, Run
 from kvbus_storage.lsm.memtables import Memtables
+from kvbus_storage.options import EngineOptions
 from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.table import Table
 from kvbus_storage.tombstone import TOMBSTONE
@@ -23,8 +28,18 @@ _SAMPLED_BLOCKS, _KEYS_PER_BLOCK = 16, 4
 _ESTIMATE_BLOCKS = 128
 _MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE = 1 / 32, 1 / 4
 """The share of garbage from which a table is rewritten. It falls from the maximum as the disk nears its reserve."""
-_POLL_BYTES = 1 << 20
+_BUSY_GARBAGE_SHARE, _BUSY_PASS_SECONDS = 3 / 4, 600.0
+"""Under writes, compactions soon reach most garbage, so passes are rare and rewrite only nearly dead tables."""
+_IDLE_SECONDS = 30.0
+_NEGLIGIBLE_PARTS = 32
+"""This part of a full table is too small to be worth a rewrite, or to count as write activity."""
+_POLL_BYTES, _ROUTINE_POLL_BYTES = 1 << 20, 128 << 10
 """A poll ends when it has sampled this much data, because it reads in the event loop."""
+
+
+def min_garbage_share(room_share: float) -> float:
+    """Return the share that justifies a rewrite, given the room above the disk reserve as a share of the reserve."""
+    return max(_MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE * min(room_share, 1))
 
 
 class Reclaimer:
@@ -34,7 +49,8 @@ class Reclaimer:
         is_freeing: Whether the current pass, or else the last one, has found a rewrite that fits.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, poll_bytes: int = _POLL_BYTES) -> None:
+        self._poll_bytes = poll_bytes
         # The numbers of the tables that the current pass has yet to examine, with the next one last.
         self._pending: list[int] = []
         self._is_pass_due = True
@@ -49,21 +65,23 @@ class Reclaimer:
         """Examine all tables again after the current pass, because they may have more garbage now."""
         self._is_pass_due = True
 
-    def pick(self, levels: Levels, excluded: Collection[int], max_bytes: float, room_share: float) -> Compaction | None:
+    def pick(
+        self, levels: Levels, excluded: Collection[int], max_bytes: float, min_share: float, min_bytes: int = 0
+    ) -> Compaction | None:
         """Continue the pass. Return a rewrite whose output should fit into ``max_bytes``, if one is found.
 
-        ``room_share`` is the room above the disk reserve, as a share of the reserve.
+        The table must have at least ``min_bytes`` of data, of which at least ``min_share`` is garbage.
         """
-        min_share = max(_MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE * min(room_share, 1))
         if not self._pending:
             self.is_freeing, self._has_found = self._has_found, False
             if self._is_pass_due:
-                self._pending, self._is_pass_due = [table.number for table in levels.tables()], False
+                self._pending = [table.number for table in levels.tables() if table.meta.data_bytes >= min_bytes]
+                self._is_pass_due = False
         if not self._pending:
             return None
         positions = {table.number: (at, table) for at, run in enumerate(levels.runs) for table in run.tables}
         sampled_bytes = 0
-        while self._pending and sampled_bytes < _POLL_BYTES:
+        while self._pending and sampled_bytes < self._poll_bytes:
             number = self._pending.pop()
             if number in excluded or number not in positions:
                 continue
@@ -92,6 +110,37 @@ class Reclaimer:
                     newer_runs=[run.tables for run in newer],
                 )
         return None
+
+
+class RoutineReclaimer:
+    """Finds tables with much garbage while the disk has room. It is more thorough when the writes have paused."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._reclaimer = Reclaimer(_ROUTINE_POLL_BYTES)
+        self._written_bytes = 0
+        self._written_at = self._busy_pass_at = clock()
+
+    def request_pass(self) -> None:
+        """Examine all tables again, because they may have more garbage now."""
+        self._reclaimer.request_pass()
+
+    def pick(
+        self, levels: Levels, excluded: Collection[int], max_bytes: float, options: EngineOptions, written_bytes: int
+    ) -> Compaction | None:
+        """Return a rewrite, if one is found. ``written_bytes`` is a figure that changes by the size of each write."""
+        now, negligible_bytes = self._clock(), options.table_bytes // _NEGLIGIBLE_PARTS
+        if abs(written_bytes - self._written_bytes) > negligible_bytes:
+            self._written_bytes, self._written_at = written_bytes, now
+        is_idle = now >= self._written_at + _IDLE_SECONDS
+        if not is_idle:
+            # A pass under writes does not replace the thorough one.
+            self.request_pass()
+            if not self._reclaimer.is_in_pass and now < self._busy_pass_at + _BUSY_PASS_SECONDS:
+                return None
+            self._busy_pass_at = now
+        min_share = _MAX_GARBAGE_SHARE if is_idle else _BUSY_GARBAGE_SHARE
+        return self._reclaimer.pick(levels, excluded, max_bytes, min_share, negligible_bytes)
 
 
 def live_bytes(levels: Levels, memtables: Memtables, ranges: Sequence[tuple[bytes, bytes]]) -> int:
@@ -139,16 +188,16 @@ def _overlapping(runs: tuple[Run, ...], table: Table, excluded: Collection[int])
 
 def _sample(table: Table, newer: tuple[Run, ...]) -> tuple[float, int]:
     """Estimate the share of a table's bytes that are hidden or deleted. Also return the size of the sample."""
-    garbage_bytes, total_bytes = 0.0, 0
-    for block in range(0, table.blocks, max(table.blocks // _SAMPLED_BLOCKS, 1)):
+    garbage, read_bytes = 0.0, 0
+    for block, weight in Counter(table.evenly_spaced_blocks(_SAMPLED_BLOCKS)).items():
         keys, records = table.entries(block)
         sizes = [len(key) + len(record) for key, record in zip(keys, records, strict=True)]
         # The sample runs backwards, because a large record ends its block.
         sample = range(len(keys) - 1, -1, -max(len(keys) // _KEYS_PER_BLOCK, 1))
         dead = [at for at in sample if table.is_deleted(keys[at]) or _contains(newer, keys[at])]
-        garbage_bytes += sum(sizes) * sum(sizes[at] for at in dead) / max(sum(sizes[at] for at in sample), 1)
-        total_bytes += sum(sizes)
-    return garbage_bytes / max(total_bytes, 1), total_bytes
+        garbage += weight * sum(sizes[at] for at in dead) / max(sum(sizes[at] for at in sample), 1)
+        read_bytes += sum(sizes)
+    return garbage / _SAMPLED_BLOCKS, read_bytes
 
 
 def _contains(runs: tuple[Run, ...], key: bytes) -> bool:

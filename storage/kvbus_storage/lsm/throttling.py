@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from kvbus_storage.options import EngineOptions
 
-_SLOWDOWN_MEMTABLES, _SLOWDOWN_DEPTH_FACTOR = 3, 4
+_SLOWDOWN_MEMTABLES, SLOWDOWN_DEPTH_FACTOR = 3, 4
 """The thresholds for slowing writers down.
 
 Writers pause if more than ``_SLOWDOWN_MEMTABLES`` memtables are frozen, or if level 0 is deeper than
-``_SLOWDOWN_DEPTH_FACTOR * level0_runs``.
+``SLOWDOWN_DEPTH_FACTOR * level0_runs``.
 """
 _BASE_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.0033, 0.1
 _MAX_DOUBLINGS = 6
@@ -100,7 +100,7 @@ class Throttle:
         excess_memory = min(memory_fraction, 1) - _SLOWDOWN_MEMORY_FRACTION
         seconds, reason = max(
             (_pause_seconds(frozen - _SLOWDOWN_MEMTABLES), Reason.MEMTABLES),
-            (_pause_seconds(depth / self._options.level0_runs - _SLOWDOWN_DEPTH_FACTOR), Reason.LEVEL0),
+            (_pause_seconds(depth / self._options.level0_runs - SLOWDOWN_DEPTH_FACTOR), Reason.LEVEL0),
             (_FULL_MEMORY_PAUSE_SECONDS * excess_memory / (1 - _SLOWDOWN_MEMORY_FRACTION), Reason.MEMORY),
             (min(_SPACE_PAUSE_BYTES / room_bytes, _MAX_PAUSE_SECONDS) if room_bytes else 0.0, Reason.DISK_SPACE),
         )

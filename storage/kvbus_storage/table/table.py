@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterator
 from copy import copy
 from functools import partial
@@ -186,6 +186,13 @@ class Table:
             return 0
         bounds = self._bounds
         return self.meta.size_bytes * (bounds[last] - bounds[first]) // (bounds[-1] - bounds[0]) if first < last else 0
+
+    def evenly_spaced_blocks(self, count: int) -> list[int]:
+        """Return the blocks at ``count`` evenly spaced offsets. A large block can appear several times."""
+        if not self.blocks:
+            return []
+        bounds = self._bounds
+        return [bisect_right(bounds, bounds[-1] * (2 * at + 1) // (2 * count)) - 1 for at in range(count)]
 
     def key_after(self, block: int) -> bytes:
         """Return a key that is above the keys of ``block`` and at most the first key of the next block."""

@@ -7,6 +7,7 @@ guards. The workload decides when the worker's jobs run, and some never run.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -30,6 +31,10 @@ TINY = EngineOptions(
     level_ratio=2,
     guard_bytes=1024,
 )
+
+TIERED = replace(TINY, level1_bytes=1024, large_record_bytes=16)
+TIERED_KEYS = [*KEYS[:8], *(b"%s/%02d" % (prefix, number) for prefix in (b"big", b"fat") for number in range(40))]
+"""Keys in two keyspaces that become tiered under the options ``TIERED``. A key's first four bytes are its keyspace."""
 
 State = dict[bytes, bytes]
 
@@ -138,8 +143,9 @@ def blank_segments(disk: MemoryDisk) -> list[str]:
 class Workload:
     """An engine under a random workload. ``states[lsn]`` is the expected state when that batch is the newest."""
 
-    def __init__(self, seed: int, options: EngineOptions = TINY) -> None:
+    def __init__(self, seed: int, options: EngineOptions = TINY, keys: list[bytes] = KEYS) -> None:
         self.random = Random(seed)
+        self.keys = keys
         self.options = options
         self.disk = MemoryDisk()
         self.states: list[State] = [{}]
@@ -156,19 +162,19 @@ class Workload:
     def put(self) -> None:
         """Apply a batch that may contain a key twice."""
         random = self.random
-        keys = [random.choice(KEYS) for _ in range(random.randint(1, 4))]
+        keys = [random.choice(self.keys) for _ in range(random.randint(1, 4))]
         records = [random.randbytes(random.choice((0, 1, 30, 30, 600))) for _ in keys]
         self._write({**self.states[-1], **dict(zip(keys, records, strict=True))}, lambda: self._apply(keys, records))
 
     def purge(self) -> None:
         """Remove some keys, present or not."""
-        keys = self.random.sample(KEYS, self.random.randint(1, 3))
+        keys = self.random.sample(self.keys, self.random.randint(1, 3))
         state = {key: record for key, record in self.states[-1].items() if key not in keys}
         self._write(state, lambda: self.engine.purge(keys))
 
     def drop(self) -> None:
         """Drop a range of keys, which commits."""
-        start, end = sorted(self.random.sample(KEYS, 2))
+        start, end = sorted(self.random.sample(self.keys, 2))
         state = {key: record for key, record in self.states[-1].items() if not start <= key < end}
         self._write(state, lambda: self.engine.drop_range(start, end))
         self._acknowledge()

@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions
 from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact, table_chunks
-from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction, choose_guards
+from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
 from kvbus_storage.lsm.levels import FilterStats, Levels
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
+from kvbus_storage.lsm.shape.guards import choose_guards
 from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.format import table_name

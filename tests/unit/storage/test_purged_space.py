@@ -123,3 +123,46 @@ def test_short_lived_records_are_compacted_rarely_until_the_deletes_end() -> Non
     clock.now_s += 100
     settle(engine, worker)
     assert engine.stats()["level0_depth"] == 0
+
+
+def with_large_values_among_small_keys(clock: Clock) -> tuple[LsmEngine, LateWorker, list[bytes]]:
+    engine, worker = opened(MemoryDisk(), PLAIN, clock)
+    write(engine, range(2000))
+    large = [key(number) for number in range(2000, 2040)]
+    engine.apply(large, [bytes(50_000)] * len(large))
+    engine.flush()
+    engine.compact()
+    pass_time(engine, worker, clock, 5)
+    return engine, worker, large
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_idle_engine_frees_large_values_that_few_entries_hide(is_overwritten: bool) -> None:
+    clock = Clock()
+    engine, worker, large = with_large_values_among_small_keys(clock)
+    if is_overwritten:
+        engine.apply(large, large)
+    else:
+        engine.purge(large)
+    expected = state_of(engine)
+    engine.flush()
+    pass_time(engine, worker, clock, 60)
+    assert engine.stats()["table_bytes"] < 300_000
+    assert state_of(engine) == expected
+    compactions = engine.stats()["compactions"]
+    pass_time(engine, worker, clock, 1000)
+    assert engine.stats()["compactions"] == compactions
+
+
+def test_busy_engine_frees_nearly_dead_tables_after_some_minutes() -> None:
+    clock = Clock()
+    engine, worker, large = with_large_values_among_small_keys(clock)
+    engine.purge(large)
+    engine.flush()
+    sizes = []
+    for number in range(70):
+        engine.apply([b"~%d" % number], [bytes(5000)])
+        pass_time(engine, worker, clock, 10)
+        sizes.append(engine.stats()["table_bytes"])
+    assert sizes[30] > 2_000_000
+    assert sizes[-1] < 500_000
