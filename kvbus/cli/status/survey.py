@@ -264,9 +264,10 @@ def _cut_off_dcs(
     }
 
 
-def _authority(report: NodeReport) -> tuple[int, bool]:
+def _authority(report: NodeReport) -> tuple[bool, int, bool]:
     """Rank a report as a description of the cluster. A node that its peers refuse may have other keyspaces."""
-    return cast("int", report.topology.get("epoch", 0)), "not_accepted" not in report.hello
+    has_own_lineage = bool(report.topology) and report.topology.get("lineage") == report.hello.get("lineage")
+    return has_own_lineage, cast("int", report.topology.get("epoch", 0)), "not_accepted" not in report.hello
 
 
 def majority_view(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:

@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from kvbus.backup.survey import survey_members
+from kvbus.cli.status.survey import _authority
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch
 from kvbus.core.topology import changes
@@ -11,8 +13,10 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.torture.config_files import list_members
+from tests.sim.backups import perform
 from tests.sim.rebalancing import wait_for
 from tests.sim.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster
+from tests.sim.surveys import survey_of
 
 
 @pytest.fixture
@@ -75,6 +79,8 @@ def test_late_volume_changes_nothing_and_is_told_to_start_empty(low_epochs):
     assert "start n3 with an empty one" in reasons["not_accepted"]
     assert all(world.processes[name].topology.state == document for name in ("n1", "n2"))
     ledger.check("n1")
+    assert list(perform(world, survey_members()).replies) == ["n1", "n2"]
+    assert max(survey_of(world).reports.values(), key=_authority).epoch == document.epoch
     world.roll_back("n3", MemoryDisk())
     await_ready(world)
     ledger.check("n3")
