@@ -10,12 +10,15 @@ from typing import Any
 from kvbus.sim.disk import MemoryDisk
 from kvbus.store.expiry_spans import ExpirySpans
 from kvbus.torture.plan import SWARM
-from kvbus_storage.lsm import compaction, flush
+from kvbus_storage.lsm import compaction, compaction_picker, flush
 from kvbus_storage.lsm.catalog import Catalog
+from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker
+from kvbus_storage.lsm.levels import Levels
 from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.manifest import Manifest
 from kvbus_storage.lsm.manifest_format import VersionEdit
 from kvbus_storage.lsm.memtables import Memtables
+from kvbus_storage.lsm.shape.tiers import Interval
 from kvbus_storage.row_cache import RowCache
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.times import TimesBuilder
@@ -156,6 +159,27 @@ def input_kept() -> None:
     replace_method(Maintenance, "_install", install)
 
 
+def merge_passes_a_level() -> None:
+    """A merge into the base omits the levels on its way, whose older records then hide the merged ones."""
+    original = CompactionPicker._into_base
+
+    def into_base(self: CompactionPicker, levels: Levels, interval: Interval) -> Compaction:
+        runs = tuple(run for run in levels.runs if not 0 < run.level < interval.base)
+        return original(self, Levels(runs, levels.guards), interval)
+
+    replace_method(CompactionPicker, "_into_base", into_base)
+
+
+def merged_run_too_old() -> None:
+    """A merge within level 0 puts its output into the oldest run."""
+    original = compaction_picker._within_level0
+
+    def within_level0(levels: Levels, interval: Interval, newest_runs: int) -> Compaction:
+        return replace(original(levels, interval, newest_runs), run=levels.level(0)[-1].number)
+
+    replace_function(original, within_level0)
+
+
 def block_not_indexed() -> None:
     """A table's time index claims that no record in the first block of a partition dies."""
     original = TimesBuilder.encode
@@ -173,6 +197,7 @@ def write_not_indexed() -> None:
     replace_method(ExpirySpans, "add", lambda self, key, death_ms: False)
 
 
+_TIERS_MODEL = "tests/unit/storage/test_tiers.py::test_changing_workloads_match_a_model"
 MUTANTS = [
     Mutant("manifest-edit-dropped", "the manifest misses every third edit", manifest_edit_dropped),
     Mutant("bloom-on-half", "a Bloom filter omits every second key", bloom_on_half_the_keys),
@@ -196,6 +221,8 @@ MUTANTS = [
         input_kept,
         test="tests/unit/storage/test_lsm_model.py::test_long_workload_with_restarts_preserves_all_writes",
     ),
+    Mutant("merge-passes-a-level", "a tiered merge passes older records", merge_passes_a_level, test=_TIERS_MODEL),
+    Mutant("merged-run-too-old", "a merged run joins the oldest run", merged_run_too_old, test=_TIERS_MODEL),
     Mutant("block-not-indexed", "a table's time index omits a block", block_not_indexed, by=("machine",), theme=SWARM),
     Mutant("write-not-indexed", "the time index omits new records", write_not_indexed, by=("machine",), theme=SWARM),
 ]
