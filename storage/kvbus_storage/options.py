@@ -143,7 +143,7 @@ class EngineOptions:
     large_record_bytes: int = 512
     """The mean size of keys and records from which a large keyspace gets tiered compactions. The default is 512.
 
-    Tiers write about a third as much as levels do, but need more disk space, and a read has more runs to search.
+    Tiers write about half as much as levels do, but need more disk space, and a read has more runs to search.
     """
 
     compaction_bytes_s: int = 64 * _MIB
