@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvbus.local.folder import ClusterFolder
 from tests.live.command_server import environment
 from tests.live.local_cluster import LocalCluster, run_kvbus
 from tests.live.ports import free_base_port, taken
@@ -191,7 +192,7 @@ def test_node_that_exits_during_cluster_up_is_reported_with_its_error(tmp_path: 
 
 
 @pytest.mark.long
-def test_emptied_node_is_rebuilt_and_its_old_directory_is_refused(tmp_path: Path) -> None:
+def test_emptied_node_is_rebuilt_and_so_is_its_old_directory(tmp_path: Path) -> None:
     folder = tmp_path / "c"
     place = ("--dir", str(folder))
     try:
@@ -201,14 +202,13 @@ def test_emptied_node_is_rebuilt_and_its_old_directory_is_refused(tmp_path: Path
         data = folder / "n2" / "data"
         data.rename(folder / "elsewhere")
         data.mkdir()
-        # The node's first start was recent, so peers may reject its new data directory for up to 15 seconds.
-        assert any(run_kvbus("cluster", "start", "n2", *place).returncode == 0 for _ in range(5))
+        assert not run_kvbus("cluster", "start", "n2", *place).returncode
         assert any(run_kvbus("get", "k", "--r", "2", *place).returncode == 0 for _ in range(50)), "not filled"
         assert not run_kvbus("cluster", "stop", "n2", *place).returncode
         data.rename(folder / "new")
         (folder / "elsewhere").rename(data)
-        message = complaint("cluster", "start", "n2", *place)
-        assert message.startswith("the nodes reject each other: n2 was started with another data directory since")
+        assert not run_kvbus("cluster", "start", "n2", *place).returncode
+        assert '"event": "rolled_back"' in ClusterFolder(folder).node("n2").log.read_text(encoding="utf-8")
     finally:
         run_kvbus("cluster", "down", *place)
 

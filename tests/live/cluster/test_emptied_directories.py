@@ -17,7 +17,7 @@ from tests.live.polling import wait_for
 KEYS = 10_000
 SPACES = ("default", "shop")
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.shop]\nmode = "cp"\n'
-# Peers reject a new data directory for a node that started less than 15 seconds ago.
+# A node with a new data directory restarts once if its previous start was less than 15 seconds ago.
 BETWEEN_STARTS_SECONDS, PATIENCE_SECONDS = 16.0, 60.0
 
 

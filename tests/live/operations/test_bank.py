@@ -27,7 +27,7 @@ mode = "cp"
 placement = "one"
 """
 EXPECTED_ERRORS = ("conflict", "timeout", "no_quorum", "unreachable", "shutting_down", "stale_epoch", "overloaded")
-# Peers reject a new data directory for a node that started less than 15 seconds ago.
+# A node with a new data directory restarts once if its previous start was less than 15 seconds ago.
 BETWEEN_STARTS_SECONDS = 16.0
 wait_for = partial(polling.wait_for, seconds=90, pause_seconds=0.1)
 

@@ -60,7 +60,7 @@ def kill_and_partition(cluster):
 
 def inject_faults(cluster):
     """Apply the faults, and return the time at which a data directory was emptied."""
-    # Peers reject a new data directory for a node that started less than 15 seconds ago.
+    # A node with a new data directory restarts once if its previous start was less than 15 seconds ago.
     sleep(16)
     emptied = cluster.nodes["n2"]
     emptied.kill()
