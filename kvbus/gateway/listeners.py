@@ -10,6 +10,8 @@ from kvbus.errors import ConfigError
 from kvbus.gateway.settings import Address
 
 BACKLOG = 1024
+_KEEP_ALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPALIVE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
+"""The defaults of Redis: a first probe after 300 s, and three probes in all. macOS has ``TCP_KEEPALIVE`` instead."""
 
 
 def listen(address: Address, option: str) -> socket.socket:
@@ -23,6 +25,7 @@ def listen(address: Address, option: str) -> socket.socket:
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        _enable_keep_alive(listener)
         listener.bind(address)
         listener.listen(BACKLOG)
     except (OSError, TypeError) as error:
@@ -30,6 +33,17 @@ def listen(address: Address, option: str) -> socket.socket:
         reason = error.strerror if isinstance(error, OSError) else "the host name is invalid"
         raise ConfigError(f"{option} {address} cannot be bound ({reason}); choose another address or port") from error
     return listener
+
+
+def _enable_keep_alive(listener: socket.socket) -> None:
+    """Probe idle connections, which finds vanished clients and keeps load balancers from forgetting the others.
+
+    A connection inherits these options when it arrives, so they must be set before the socket listens.
+    """
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _KEEP_ALIVE.items():
+        if hasattr(socket, name):
+            listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def bound_address(listener: socket.socket) -> Address:

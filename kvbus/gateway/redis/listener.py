@@ -23,8 +23,6 @@ async def serve_redis(gateway: Gateway, listener: socket.socket) -> AsyncGenerat
     """
     service = Service(gateway)
     connections: set[RedisConnection] = set()
-    # Accepted sockets inherit this option, which detects clients whose machines have disappeared.
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     server = await asyncio.get_running_loop().create_server(
         lambda: RedisConnection(service, connections),
         sock=listener,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import resource
+import socket
 from contextlib import AsyncExitStack, closing
 
 import pytest
@@ -40,6 +41,14 @@ def run(scenario) -> None:
             await scenario(listener, connect, server)
 
     asyncio.run(main())
+
+
+def test_connection_that_arrives_before_the_gateway_serves_is_probed_after_five_minutes():
+    with listen(ANY_PORT, "--test") as listener, socket.create_connection(bound_address(listener)):
+        accepted, _ = listener.accept()
+        with accepted:
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 300
 
 
 def test_stopping_http_listener_finishes_the_request_in_flight_and_starts_no_other():
