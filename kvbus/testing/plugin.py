@@ -158,6 +158,16 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Leave a suite that asks for no cluster as it would be without this plug-in."""
+    if not (time_functions.followed or any(map(_needs_cluster, session.items))):
+        time_functions.withdraw()
+
+
+def _needs_cluster(item: pytest.Item) -> bool:
+    return not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+
+
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Repeat each simulated test for each of ``--kvbus-seeds``."""
     seeds = metafunc.config.getoption("--kvbus-seeds")
@@ -352,8 +362,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     test = item.config.stash[_TEST] = _RunningTest(item)
     with ExitStack() as stack:
         # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
-        needs_cluster = sys.platform != "win32" and not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
-        if needs_cluster or "kvbus.testing.harness" in sys.modules:
+        if (sys.platform != "win32" and _needs_cluster(item)) or "kvbus.testing.harness" in sys.modules:
             from kvbus.testing.harness.virtual_time import offer_to_loops
 
             stack.enter_context(offer_to_loops(lambda: getattr(test.leading_cluster(), "virtual_time", None)))

@@ -1,18 +1,20 @@
 """Replacements for the functions of the module ``time``, which show virtual time during a simulated test.
 
 A library may bind such a function at import, so the plug-in installs the replacements when pytest starts. This module
-therefore imports only the standard library.
+therefore imports only the standard library. A suite that turns out to use no cluster gets the real functions back.
 """
 
 from __future__ import annotations
 
 import re
+import sys
 import time
 from collections.abc import Callable, Iterable
 from functools import cache, update_wrapper
 from importlib.metadata import PackageNotFoundError, version
 from inspect import currentframe
 from pkgutil import resolve_name
+from types import ModuleType
 from typing import Any, Protocol
 
 BOUND_AT_IMPORT = ("sleep", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
@@ -69,6 +71,8 @@ class _Replacement:
 
 
 REPLACEMENTS = {name: _Replacement(name) for name in (*BOUND_AT_IMPORT, "time")}
+_withdrawn: list[tuple[dict[str, object], str, _Replacement]] = []
+"""The globals that :func:`withdraw` has changed. A test can still get a cluster from ``getfixturevalue``."""
 
 
 @cache
@@ -83,6 +87,10 @@ def _left_to_time_machine() -> tuple[str, ...]:
 
 def install(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
     """Replace the named functions, except for those that a test has replaced itself or that time-machine moves."""
+    while _withdrawn:
+        namespace, alias, replacement = _withdrawn.pop()
+        if namespace.get(alias) is replacement.real:
+            namespace[alias] = replacement
     for name in names:
         if getattr(time, name) is REPLACEMENTS[name].real and name not in _left_to_time_machine():
             setattr(time, name, REPLACEMENTS[name])
@@ -93,3 +101,16 @@ def uninstall(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
     for name in names:
         if getattr(time, name) is REPLACEMENTS[name]:
             setattr(time, name, REPLACEMENTS[name].real)
+
+
+def withdraw() -> None:
+    """Put the real functions back, also in the modules that have imported a replacement, until :func:`install`."""
+    uninstall()
+    for module in list(sys.modules.values()):
+        # A lazy module would be loaded by an ordinary attribute access.
+        namespace: dict[str, object]
+        namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        for alias, value in list(namespace.items()):
+            if type(value) is _Replacement:
+                namespace[alias] = value.real
+                _withdrawn.append((namespace, alias, value))

@@ -101,7 +101,7 @@ def test_clocks_from_imports_and_earlier_tests_are_not_in_the_future_even_in_a_r
 def test_ordinary_tests_can_pickle_and_freeze_the_replaced_functions(pytester, run):
     pytester.makepyfile(
         """
-        import pickle
+        import inspect, pickle
         from time import monotonic, sleep
         import freezegun
 
@@ -109,10 +109,32 @@ def test_ordinary_tests_can_pickle_and_freeze_the_replaced_functions(pytester, r
             assert pickle.loads(pickle.dumps(sleep)) is sleep
             with freezegun.freeze_time():
                 assert monotonic() == (sleep(0.01) or monotonic())
+
+        def test_that_keeps_the_replacements(kvbus_cluster_factory):
+            assert not inspect.isbuiltin(sleep)
         """
     )
-    run().assert_outcomes(passed=1)
-    run("-p", "freezegun").assert_outcomes(passed=1)
+    run().assert_outcomes(passed=2)
+    run("-p", "freezegun").assert_outcomes(passed=2)
+
+
+def test_a_suite_that_asks_for_no_cluster_has_the_real_functions_until_it_starts_one(pytester, run):
+    pytester.makepyfile(
+        """
+        import inspect, time
+        from time import monotonic
+
+        def test_without_a_cluster():
+            assert inspect.isbuiltin(time.sleep) and monotonic is time.monotonic
+
+        def test_with_a_late_cluster(request):
+            cluster = request.getfixturevalue("kvbus_cluster")
+            before = monotonic()
+            cluster.sleep(100)
+            assert monotonic() - before > 99
+        """
+    )
+    run("--kvbus-mode", "sim", "--kvbus-nodes", "1").assert_outcomes(passed=2)
 
 
 def test_the_earlier_clocks_leave_the_randomness_alone(pytester, run):
