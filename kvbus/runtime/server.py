@@ -33,6 +33,7 @@ from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
 from kvbus.runtime.http import HttpServer, http_app, listen_http
 from kvbus.runtime.joining import join_cluster
+from kvbus.runtime.kernel_calls import report_refused_calls
 from kvbus.runtime.logs import configure_logs
 from kvbus.runtime.memory import tune_allocator
 from kvbus.runtime.metrics import NodeCollector, registry_for
@@ -49,7 +50,16 @@ from kvbus.system.dns import is_same_endpoint
 from kvbus.system.shell_quoting import shell_word
 from kvbus.wire.handshake import Handshake
 
-_WARNING_EVENTS = ("clock_wrong", "damaged", "job_failed", "not_accepted", "read_only", "restarting", "rolled_back")
+_WARNING_EVENTS = (
+    "clock_wrong",
+    "damaged",
+    "job_failed",
+    "not_accepted",
+    "read_only",
+    "restarting",
+    "rolled_back",
+    "system_call_refused",
+)
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
@@ -83,6 +93,7 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
             f"[node] data_dir {config.data_dir!r} does not exist; put it back if the node has run before, "
             f"or create it: mkdir -p {shell_word(config.data_dir)}"
         )
+    report_refused_calls(_log_event)
     try:
         while _serve(config):
             # The next start would otherwise keep the objects of this one for good.
@@ -92,6 +103,13 @@ def run_node(config: NodeConfig, log_file: str | None = None) -> int:
         error.filename = error.filename or config.data_dir
         raise
     return 0
+
+
+def _log_event(event: str, fields: dict[str, object]) -> None:
+    if event in _WARNING_EVENTS:
+        logger.warning(event, **fields)
+    else:
+        logger.info(event, **fields)
 
 
 def _serve(config: NodeConfig) -> bool:
@@ -121,11 +139,11 @@ class Server:
         self._keys = ClusterKeys(Path(config.keys)) if config.keys else None
         self._disk = OsDisk(config.data_dir)
         if config.rejoin:
-            discard_former_member(self._disk, config, self._log_event)
+            discard_former_member(self._disk, config, _log_event)
         self._directory = DataDirectory(
             self._disk,
             config,
-            self._log_event,
+            _log_event,
             wall_ms=int(time() * 1000),
             wait=sleep,
             join=self._join,
@@ -144,7 +162,7 @@ class Server:
     def _join(self, members: Sequence[str], voter: str, lineage: str) -> tuple[Document, str]:
         """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
-        return join_cluster(self._config, self._log_event, members, voter, lineage)
+        return join_cluster(self._config, _log_event, members, voter, lineage)
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
@@ -192,14 +210,14 @@ class Server:
             driver.stop()
             self._stop.set()
 
-        driver = Driver(node, transport, engine, open_syncer(), trace=self._log_event, fatal=on_error)
+        driver = Driver(node, transport, engine, open_syncer(), trace=_log_event, fatal=on_error)
         step_jobs = [
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
             for name, every in assembly.step_jobs.items()
         ]
         watch = Job(name="watch_directory", every_seconds=_WATCH_SECONDS, run=partial(self._watch_directory, node))
         save = Job(name="positions", every_seconds=SAVE_SECONDS, run=partial(self._save_positions, assembly.handshake))
-        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch, save], self._log_event)
+        scheduler = Scheduler([*assembly.jobs, *step_jobs, watch, save], _log_event)
         driver.on_new_job = lambda name, every: scheduler.add(
             Job(name=name, every_seconds=every, run=partial(driver.run_job, name))
         )
@@ -223,7 +241,7 @@ class Server:
         tune_allocator()
         driver.start()
         scheduler.start()
-        self._log_event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
+        _log_event("serving", {"client": listen.client, "incarnation": directory.identity.incarnation})
         self._service_manager.notify_ready()
         await self._stop.wait()
         if self.is_terminated:
@@ -263,7 +281,7 @@ class Server:
                 mark_faulty_peers=partial(setattr, assembly.node.links, "faulty_peers"),
             ),
             metrics=self._metrics,
-            log=self._log_event,
+            log=_log_event,
         )
 
     def _remember_peers(self, handshake: Handshake) -> None:
@@ -281,7 +299,7 @@ class Server:
         """Log a rejection by the peers. Exit if the data directory was moved or deleted, which would lose writes."""
         rejection = node.links.rejected_reason if node.links.is_refused else ""
         if rejection not in ("", self._logged_rejection):
-            self._log_event("not_accepted", {"data_dir": self._config.data_dir, "reason": rejection})
+            _log_event("not_accepted", {"data_dir": self._config.data_dir, "reason": rejection})
         self._logged_rejection = rejection
         if not self._disk.is_in_place():
             self._fatal(ConfigError(f"{self._config.data_dir} was moved or deleted while the node ran; stop it first"))
@@ -297,7 +315,7 @@ class Server:
 
     async def _drain(self, node: Node, driver: Driver, transport: ZmqTransport) -> None:
         """Finish the requests in flight, up to a time limit. New requests are redirected to other nodes."""
-        self._log_event("stopping", {"pending": node.pending()})
+        _log_event("stopping", {"pending": node.pending()})
         node.stopping = True
         driver.run_job(STOP_JOB)
         await asyncio.sleep(_NOTICE_SECONDS)
@@ -311,13 +329,7 @@ class Server:
         """
         self._directory.shut_down(assembly)
         self._disk.close()
-        self._log_event("stopped", {})
-
-    def _log_event(self, event: str, fields: dict[str, object]) -> None:
-        if event in _WARNING_EVENTS:
-            logger.warning(event, **fields)
-        else:
-            logger.info(event, **fields)
+        _log_event("stopped", {})
 
     def _fatal(self, error: BaseException) -> None:
         """Exit immediately. After a failed fsync or a bug, no reply from this process can be trusted."""

@@ -1,6 +1,7 @@
 """A fork server for CLI commands, which imports kvbus once instead of once per command.
 
-Each command still runs in its own process, with real arguments, environment, streams and exit code.
+Each command still runs in its own process, with real arguments, environment, streams and exit code. Neither the
+commands nor the nodes that they start have capabilities.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from typing import cast
 
 from kvbus.errors import ConfigError
 
+WITHOUT_CAPABILITIES = () if os.geteuid() else ("setpriv", "--bounding-set=-all", "--inh-caps=-all")
+"""A command prefix that takes root's privileges away, as the systemd unit and the containers do."""
 _COMMAND_SECONDS = 90.0
 _RUN = b"!"
 _PACKAGES = ("kvbus", "kvbus_modes", "kvbus_storage")
@@ -42,7 +45,7 @@ class CommandServer:
         self._link, remote = socket.socketpair()
         with remote:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", str(Path(__file__)), str(remote.fileno())],
+                [*WITHOUT_CAPABILITIES, sys.executable, "-P", str(Path(__file__)), str(remote.fileno())],
                 env=environment(),
                 pass_fds=[remote.fileno()],
                 stdin=subprocess.DEVNULL,

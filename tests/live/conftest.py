@@ -10,7 +10,20 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvbus.local import launch
+from tests.live.command_server import WITHOUT_CAPABILITIES
 from tests.live.local_cluster import LocalCluster, local_cluster
+
+
+@pytest.fixture(scope="session", autouse=True)
+def nodes_without_capabilities() -> Iterator[None]:
+    """Take the capabilities from each node that this process starts, after any command that enters a namespace."""
+    spawn = launch.spawn
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            launch, "spawn", lambda config, log, within=(): spawn(config, log, (*within, *WITHOUT_CAPABILITIES))
+        )
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -18,7 +18,12 @@ from time import monotonic, sleep, thread_time
 
 import zmq
 
-from kvbus.runtime.transport.kernel_connections import Connection, received_bytes_by_descriptor
+from kvbus.runtime.transport.kernel_connections import (
+    MAX_WINDOW_BYTES,
+    Connection,
+    prepare_port,
+    received_bytes_by_descriptor,
+)
 
 MAX_UNREAD_BYTES = 32 << 20
 """The most bytes that all clients together may send while the event loop does not empty the client socket.
@@ -26,63 +31,49 @@ MAX_UNREAD_BYTES = 32 << 20
 The free space of the request queue is added to this. A long pause can make a client's heartbeat time out, so a burst
 that the node has room for must not be paused.
 """
-PAUSE_SECONDS = 0.45
-"""The length of an ordinary pause.
+PAUSE_SECONDS = 0.5
+"""How long a client stays paused after the event loop has last taken a request of its flood.
 
-TCP retransmits after 0.2, 0.6 and 1.4 s. The pause must be over before the second retransmission, or the connection's
-heartbeat times out.
+The client gets no further replies during this time, so the pause must end before its heartbeat times out.
 """
-_THROTTLE_SECONDS = 2.0
 _POLL_SECONDS = 0.02
 _ALERT_POLL_SECONDS, _ALERT_SECONDS = 0.002, 5.0
 """Clients that have reached the limit will do so again, so the thread then polls more often and always counts."""
 _POLL_COST_FACTOR = 10
 """With thousands of connections, the interval between two polls grows to this multiple of a poll's CPU time."""
-_MAX_GROWTH_BYTES = 8 << 20
-"""A pause lasts until ZeroMQ holds at most this much more of the client's data than when its throttling began."""
 _CLOCK_PROCESS_CPUTIME_ID = 2
 _libc = CDLL(None)
 
 
 @dataclass(slots=True)
 class _Throttle:
-    """One throttled client.
+    """One paused client.
 
     Attributes:
-        until: The end of the throttling, unless the event loop empties the socket earlier.
-        allowed_bytes: A pause can end only if the connection has not received more than this.
-        paused_at_bytes: The bytes that the connection had received when its last pause began.
-        resume_at: The earliest end of the current pause, or None between two pauses.
+        until: The end of the pause, unless the event loop empties the socket earlier.
+        allowed_bytes: The bytes that the connection had received when the pause began, and the window that was open.
     """
 
     connection: Connection
     until: float
-    allowed_bytes: float
-    paused_at_bytes: int = -1
-    resume_at: float | None = None
+    allowed_bytes: int
 
-    def poll(self, now: float) -> None:
-        """Pause the connection whenever data has arrived, and resume it when the pause may end."""
-        if self.resume_at is None:
-            if (received := self.connection.received_bytes()) != self.paused_at_bytes:
-                self.connection.pause()
-                self.paused_at_bytes, self.resume_at = received, now + PAUSE_SECONDS
-        elif now >= self.resume_at and self.paused_at_bytes <= self.allowed_bytes:
-            self.connection.resume()
-            self.resume_at = None
+    def enforce(self) -> None:
+        """Keep the connection paused, and drop its packets if data still arrives."""
+        self.connection.pause()
+        if self.connection.received_bytes() > self.allowed_bytes:
+            self.connection.drop_packets()
 
 
 class BackPressure:
-    """Bounds the bytes that wait in ZeroMQ's queue, by throttling clients until the event loop has emptied the socket.
+    """Bounds the bytes that wait in ZeroMQ's queue, by pausing clients until the event loop has emptied the socket.
 
     A thread does this, because an overloaded loop polls too rarely, and a loop that is waiting for the disk does not
-    poll at all. It throttles a client for two reasons:
+    poll at all. It pauses a client for two reasons:
 
-    - All clients together have sent too many bytes, and this client has sent more than a small share of them. It stays
-      paused.
-    - The loop has reported a flood of requests, whose number matters more than their bytes. The client gets ordinary
-      pauses until the loop has not reported it for two seconds. A node that is short of CPU time takes less during a
-      pause than a client can send between two pauses, so the pause is then prolonged.
+    - All clients together have sent too many bytes, and this client has sent more than a small share of them.
+    - The loop has reported a flood of requests, whose number matters more than their bytes. This pause also ends when
+      the reports stop.
 
     Args:
         free_queue_bytes: Returns the bytes that the request queue could still take.
@@ -96,8 +87,8 @@ class BackPressure:
         self._free_queue_bytes = free_queue_bytes
         self._is_running = False
         self._port = 0
-        # The descriptors of the clients that the loop has reported, each with the bytes that it has taken from them.
-        self._reports: deque[tuple[int, int]] = deque()
+        # The descriptors of the clients that the loop has reported.
+        self._reports: deque[int] = deque()
         # Only the thread uses the other fields. Their keys are ZeroMQ's descriptors.
         self._throttles: dict[int, _Throttle] = {}
         self._received: dict[int, int] | None = None
@@ -105,8 +96,13 @@ class BackPressure:
         self._alert_until = -inf
 
     def start(self, port: int, highest_descriptor: Callable[[], int]) -> None:
-        """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far."""
+        """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far.
+
+        Raises:
+            OSError: The kernel cannot pause connections.
+        """
         if sys.platform == "linux":
+            prepare_port(port)
             self._port, self._is_running = port, True
             Thread(target=self._run, args=[highest_descriptor], name="back-pressure", daemon=True).start()
 
@@ -114,12 +110,12 @@ class BackPressure:
         """Let the thread resume all clients and exit."""
         self._is_running = False
 
-    def throttle(self, message: zmq.Frame, taken_bytes: int) -> None:
-        """Throttle the client that sent ``message``. The node has taken ``taken_bytes`` from it since the last call."""
+    def throttle(self, message: zmq.Frame) -> None:
+        """Pause the client that sent ``message``."""
         if self._is_running:
             # A connection that was reset early has no descriptor.
             with suppress(zmq.ZMQError):
-                self._reports.append((int(message.get(zmq.SRCFD)), taken_bytes))
+                self._reports.append(int(message.get(zmq.SRCFD)))
 
     def _run(self, highest_descriptor: Callable[[], int]) -> None:
         while self._is_running:
@@ -130,9 +126,8 @@ class BackPressure:
                 self._apply_reports()
                 self._limit_unread_bytes(received_bytes_by_descriptor(self._port, highest_descriptor()))
                 self._poll_throttles()
-            seconds = max(
-                _ALERT_POLL_SECONDS if is_alert else _POLL_SECONDS, (thread_time() - started_at) * _POLL_COST_FACTOR
-            )
+            seconds = _ALERT_POLL_SECONDS if is_alert or self._throttles else _POLL_SECONDS
+            seconds = max(seconds, (thread_time() - started_at) * _POLL_COST_FACTOR)
             # Receiving costs CPU time, so a process that uses none needs no poll, and an idle node is never woken.
             if self._throttles or not _sleep_for_cpu_time(seconds):
                 sleep(seconds)
@@ -140,10 +135,8 @@ class BackPressure:
 
     def _apply_reports(self) -> None:
         while self._reports:
-            descriptor, taken_bytes = self._reports.popleft()
-            if throttle := self._throttle_of(descriptor):
-                throttle.until = max(throttle.until, monotonic() + _THROTTLE_SECONDS)
-                throttle.allowed_bytes += taken_bytes
+            if throttle := self._throttle_of(self._reports.popleft()):
+                throttle.until = max(throttle.until, monotonic() + PAUSE_SECONDS)
 
     def _limit_unread_bytes(self, received: dict[int, int]) -> None:
         for each in self._throttles.values():
@@ -165,13 +158,13 @@ class BackPressure:
         light_bytes = MAX_UNREAD_BYTES / (2 * len(self._unread))
         for descriptor in received:
             if self._unread[descriptor] > light_bytes and (throttle := self._throttle_of(descriptor)):
-                throttle.until, throttle.allowed_bytes = inf, -inf
+                throttle.until = inf
 
     def _poll_throttles(self) -> None:
         now = monotonic()
         for descriptor, throttle in list(self._throttles.items()):
             if now < throttle.until:
-                throttle.poll(now)
+                throttle.enforce()
             else:
                 self._release(descriptor)
 
@@ -183,7 +176,7 @@ class BackPressure:
         if not connection.has_port(self._port):
             connection.close()
             return None
-        throttle = _Throttle(connection, -inf, connection.received_bytes() + _MAX_GROWTH_BYTES)
+        throttle = _Throttle(connection, -inf, connection.received_bytes() + MAX_WINDOW_BYTES)
         return self._throttles.setdefault(descriptor, throttle)
 
     def _release(self, descriptor: int) -> None:

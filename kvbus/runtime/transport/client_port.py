@@ -132,7 +132,7 @@ class ClientPort:
         # Throttle only open connections, because the descriptor of a closed connection may belong to another client by
         # now.
         if origin.routing_id in self._routes and self._unread_replies.is_connected(origin.routing_id):
-            self.back_pressure.throttle(frame, len(body) * (_REQUESTS_PER_CLOCK_READ + 1))
+            self.back_pressure.throttle(frame)
 
     def _reject_if_not_reading(self, origin: ClientOrigin, body: bytes) -> bool:
         """Reject a read request early if its client has too many unread replies.

@@ -1,7 +1,9 @@
 """The TCP connections behind a ZeroMQ socket, as the Linux kernel sees them: their received bytes, and a pause.
 
-A socket filter pauses a connection. The filter drops the client's data packets, which TCP retransmits later, so the
-client loses nothing. The filter lets pure ACKs through, so replies continue to flow.
+A pause shrinks the connection's receive window to less than one segment. TCP does not send a part of its backlog into
+such a window (RFC 9293, 3.8.6.2.1), so only a probe of about 1 KB arrives every 0.2 s. No packet is lost, and replies
+continue to flow. A client without a backlog can still fill the window once per round trip. The last resort against it
+is to drop its packets, which TCP sends again later. Neither step needs a privilege.
 
 The system calls go through ``ctypes.PyDLL``, which keeps the GIL. The ``socket`` module releases the GIL for each call,
 and a thread then waits 5 ms for it while the event loop is busy. A client can send 10 MB in that time.
@@ -10,30 +12,22 @@ and a thread then waits 5 ms for it while the event loop is busy. A client can s
 from __future__ import annotations
 
 import sys
-from ctypes import PyDLL, addressof, byref, c_uint32, create_string_buffer, get_errno
+from ctypes import PyDLL, byref, c_uint32, create_string_buffer, get_errno
 from errno import EBADF
 from fcntl import F_DUPFD_CLOEXEC
-from socket import IPPROTO_TCP, SOL_SOCKET
-from struct import pack
+from os import strerror
+from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP
 
-# Python's socket module does not define these constants. Sources: asm-generic/socket.h, and struct tcp_info in
-# linux/tcp.h.
-_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
-_TCP_INFO, _BYTES_RECEIVED_AT = 11, 128
-# A classic BPF program. Each instruction has an opcode, two jump offsets and a value. A packet begins with its TCP
-# header. Source: linux/filter.h.
-_INSTRUCTIONS = (
-    (0x30, 0, 0, 12),  # A = the byte whose upper half is the header length in 4-byte words
-    (0x54, 0, 0, 0xF0),  # A &= 0xF0
-    (0x74, 0, 0, 2),  # A >>= 2
-    (0x07, 0, 0, 0),  # X = A
-    (0x80, 0, 0, 0),  # A = the packet's length
-    (0x1D, 0, 1, 0),  # if A != X, skip the next instruction
-    (0x06, 0, 0, 0xFFFFFFFF),  # accept the whole packet
-    (0x06, 0, 0, 0),  # drop the packet
-)
-_CODE = create_string_buffer(b"".join(pack("=HBBI", *each) for each in _INSTRUCTIONS))
-_DROP_DATA_FILTER = pack("@HP", len(_INSTRUCTIONS), addressof(_CODE))
+# Python's socket module does not define these constants on every platform. Sources: linux/tcp.h with its struct
+# tcp_info, linux/in.h and linux/in6.h.
+_TCP_WINDOW_CLAMP, _TCP_INFO, _BYTES_RECEIVED_AT = 10, 11, 128
+_IP_MINTTL, _IPV6_MINHOPCOUNT, _HIGHEST_TTL = 21, 73, 255
+MAX_WINDOW_BYTES = 4 << 20
+"""The most bytes that a client may have in flight, which equals the default limit of a Linux sender.
+
+A connection's handshake derives the unit of its window from this limit (RFC 7323). The unit is then 128 bytes. With the
+32 MiB of current kernels, the smallest window would be rounded up to 2 KB, which is more than an Ethernet segment.
+"""
 _CLOSED_DESCRIPTORS = 16
 """A search for new connections ends after this many closed descriptors. A new connection takes the lowest free one."""
 _libc = PyDLL(None, use_errno=True)
@@ -54,16 +48,38 @@ class Connection:
         return _received_bytes(self.descriptor)
 
     def pause(self) -> None:
-        """Drop the data that arrives from now on."""
-        _libc.setsockopt(self.descriptor, SOL_SOCKET, _SO_ATTACH_FILTER, _DROP_DATA_FILTER, len(_DROP_DATA_FILTER))
+        """Shrink the window. Repeat the call, because Linux may retune the window while data still flows."""
+        _set_option(self.descriptor, IPPROTO_TCP, _TCP_WINDOW_CLAMP, 1)
+
+    def drop_packets(self) -> None:
+        """Drop all packets from now on, including the acknowledgements of replies."""
+        self._set_lowest_ttl(_HIGHEST_TTL)
 
     def resume(self) -> None:
-        """Accept data again."""
-        _libc.setsockopt(self.descriptor, SOL_SOCKET, _SO_DETACH_FILTER, bytes(4), 4)
+        """Accept data at full speed again."""
+        self._set_lowest_ttl(0)
+        _set_option(self.descriptor, IPPROTO_TCP, _TCP_WINDOW_CLAMP, MAX_WINDOW_BYTES)
+
+    def _set_lowest_ttl(self, ttl: int) -> None:
+        # An IPv6 socket may carry either protocol, and an IPv4 socket refuses the second option.
+        _set_option(self.descriptor, IPPROTO_IP, _IP_MINTTL, ttl)
+        _set_option(self.descriptor, IPPROTO_IPV6, _IPV6_MINHOPCOUNT, ttl)
 
     def close(self) -> None:
         """Close the duplicate descriptor. The connection stays open unless ZeroMQ has closed it too."""
         _libc.close(self.descriptor)
+
+
+def prepare_port(port: int) -> None:
+    """Limit the window of the socket that listens on ``port``, from which new connections inherit it.
+
+    Raises:
+        OSError: The kernel refuses an option that a pause needs.
+    """
+    for descriptor in received_bytes_by_descriptor(port, 0):
+        for option in ((IPPROTO_TCP, _TCP_WINDOW_CLAMP, MAX_WINDOW_BYTES), (IPPROTO_IP, _IP_MINTTL, 0)):
+            if not _set_option(descriptor, *option):
+                raise OSError(get_errno(), strerror(get_errno()))
 
 
 def received_bytes_by_descriptor(port: int, highest_known: int) -> dict[int, int]:
@@ -81,6 +97,10 @@ def received_bytes_by_descriptor(port: int, highest_known: int) -> dict[int, int
             end = max(end, descriptor + _CLOSED_DESCRIPTORS)
         descriptor += 1
     return received
+
+
+def _set_option(descriptor: int, level: int, option: int, value: int) -> bool:
+    return not _libc.setsockopt(descriptor, level, option, byref(c_uint32(value)), 4)
 
 
 def _local_port(descriptor: int) -> int | None:

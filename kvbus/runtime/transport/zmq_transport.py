@@ -23,6 +23,7 @@ from kvbus.core.topology import Member, Topology
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, ConfigError, Overloaded, Unauthorized, Unsupported
 from kvbus.node.flow_control.request_queue import RequestQueue
+from kvbus.runtime.kernel_calls import log_refusal
 from kvbus.runtime.transport.authentication import Authenticator
 from kvbus.runtime.transport.client_connections import ClientConnections
 from kvbus.runtime.transport.client_port import ClientPort
@@ -203,7 +204,10 @@ class ZmqTransport:
         self._gossip_port = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
         client_port = int(self._client_socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
-        self._back_pressure.start(client_port, lambda: self._connections.highest_descriptor)
+        try:
+            self._back_pressure.start(client_port, lambda: self._connections.highest_descriptor)
+        except OSError as error:
+            log_refusal(log, "setsockopt", error, "clients are never paused, so a flood can exhaust the node's memory")
 
     def sync_links(self, on_close: Callable[[int], object]) -> None:
         """Open and close links to match the current topology.

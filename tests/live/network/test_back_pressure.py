@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import socket
 import sys
 from contextlib import contextmanager
 from time import monotonic, process_time, sleep
@@ -12,6 +13,7 @@ import zmq
 from cbor2 import dumps
 
 from kvbus.runtime.transport.back_pressure import BackPressure
+from kvbus.runtime.transport.kernel_connections import received_bytes_by_descriptor
 from kvbus.runtime.transport.sockets import SocketSettings, open_context, open_socket
 from tests.live.local_cluster import LocalCluster
 
@@ -21,15 +23,19 @@ _BODY = bytes(10_000)
 _KEYS = [b"unread%03d" % number for number in range(200)]
 _FLOOD_SECONDS = 10.0
 _MOST_MIB = 600
+_ETHERNET_SEGMENT_BYTES = 1460
 
 
 @contextmanager
-def watched_router(host="127.0.0.1", **options):
+def watched_router(host="127.0.0.1", segment_bytes=0, **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
     pressure, context, settings = BackPressure(lambda: 0), open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
+    (listener,) = received_bytes_by_descriptor(port, 0)
+    with socket.fromfd(listener, socket.AF_INET6, socket.SOCK_STREAM) as duplicate:
+        duplicate.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
 
     def connect():
         dealer = open_socket(context, zmq.DEALER, settings)
@@ -52,47 +58,68 @@ def use_cpu(seconds=0.1):
         pass
 
 
+def send_backlog(dealer, count):
+    bodies = [b"%d" % number + _BODY for number in range(count)]
+    for body in bodies:
+        dealer.send(body)
+    return bodies
+
+
+def take_all(router):
+    bodies = []
+    while router.poll(1000):
+        bodies.append(router.recv_multipart()[1])
+    return bodies
+
+
+def paused_dealer(pressure, router, connect):
+    dealer = connect()
+    dealer.send(b"first")
+    name, _ = router.recv_multipart(copy=False)
+    pressure.throttle(name)
+    use_cpu()
+    return dealer, name.bytes
+
+
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
-def test_paused_client_gets_replies_and_its_requests_arrive_later(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvbus.runtime.transport.back_pressure.PAUSE_SECONDS", 1.0)
-    with watched_router(host) as (pressure, router, connect):
-        dealer, bodies = connect(), [b"%d" % number for number in range(2000)]
-        dealer.send(bodies[0])
-        name = router.recv(copy=False)
-        assert router.recv() == bodies[0]
-        pressure.throttle(name, 0)
-        use_cpu()
-        arrived = 1
-        while dealer.send(bodies[arrived]) or router.poll(150):
-            assert router.recv_multipart()[1] == bodies[arrived]
-            arrived += 1
-        router.send_multipart([name.bytes, b"a reply"])
-        assert dealer.poll(10_000)
-        assert not router.poll(0)
-        pressure.has_drained = True
-        for body in bodies[arrived + 1 :]:
-            dealer.send(body)
-        assert [router.recv_multipart()[1] for _ in bodies[arrived:]] == bodies[arrived:]
-
-
-def test_pause_lasts_until_the_node_has_taken_what_the_client_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"PAUSE_SECONDS": 0.01, "_THROTTLE_SECONDS": 60.0, "_MAX_GROWTH_BYTES": 0}.items():
+@pytest.mark.parametrize("segment_bytes", [0, _ETHERNET_SEGMENT_BYTES])
+def test_paused_client_gets_replies_and_its_requests_arrive_later(host, segment_bytes, monkeypatch):
+    # The small window alone must stop this client, without dropped packets.
+    for name, value in {"PAUSE_SECONDS": 60.0, "MAX_WINDOW_BYTES": 1 << 30}.items():
         monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", value)
+    with watched_router(host, segment_bytes, heartbeat_ms=0) as (pressure, router, connect):
+        dealer, name = paused_dealer(pressure, router, connect)
+        bodies = send_backlog(dealer, 2000)
+        early = take_all(router)
+        assert len(early) < len(bodies) / 2
+        for _ in range(100):
+            router.send_multipart([name, _BODY])
+        assert [dealer.poll(10_000) and dealer.recv() for _ in range(100)] == [_BODY] * 100
+        pressure.has_drained = True
+        assert early + [router.recv_multipart()[1] for _ in bodies[len(early) :]] == bodies
+
+
+def test_pause_ends_when_the_reports_stop():
     with watched_router(heartbeat_ms=0) as (pressure, router, connect):
-        dealer = connect()
-        dealer.send(_BODY)
-        name, _ = router.recv_multipart(copy=False)
-        pressure.throttle(name, 0)
-        use_cpu()
+        dealer, _ = paused_dealer(pressure, router, connect)
+        bodies = send_backlog(dealer, 2000)
+        assert [router.recv_multipart()[1] for _ in bodies] == bodies
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
+def test_paused_client_that_never_has_a_backlog_is_stopped_too(host, monkeypatch):
+    for name, value in {"PAUSE_SECONDS": 60.0, "MAX_WINDOW_BYTES": 10_000}.items():
+        monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", value)
+    with watched_router(host, heartbeat_ms=0) as (pressure, router, connect):
+        dealer, _ = paused_dealer(pressure, router, connect)
         arrived = 0
-        # TCP's retransmissions would pass between ordinary pauses within this time.
-        while dealer.send(_BODY) or router.poll(1000):
-            router.recv_multipart()
+        while dealer.send(b"%500d" % arrived) or router.poll(1000):
+            assert router.recv_multipart()[1] == b"%500d" % arrived
             arrived += 1
-            assert arrived < 500, "the client is never held"
+            assert arrived < 500, "the client is never stopped"
             sleep(0.005)
-        pressure.throttle(name, 2 * (arrived + 1) * len(_BODY))
-        assert router.poll(30_000)
+        pressure.has_drained = True
+        assert router.recv_multipart()[1] == b"%500d" % arrived
 
 
 def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:

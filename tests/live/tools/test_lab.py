@@ -18,7 +18,6 @@ import pytest
 from kvbus.cli.faults.lab.namespaces import check_tools, check_user
 from kvbus.errors import ConfigError
 from tests.live.command_server import environment
-from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.private_mounts import need_lab
 from tests.live.processes import children, running_processes
@@ -56,6 +55,11 @@ with Client(nodes[0], routing="direct") as lone, Client(nodes[1], routing="direc
 print(json.dumps(seen))
 sys.exit(7)
 """
+
+
+def run_lab(*words):
+    """Run the command with this process's capabilities, which ``run_kvbus`` would take away."""
+    return run_program(sys.executable, "-m", "kvbus", "lab", *words, env=environment(), stdin=subprocess.DEVNULL)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +106,7 @@ def wait_until_gone(pids: list[int]) -> None:
 @pytest.mark.usefixtures("machine")
 def test_lab_scenario_passes_and_leaves_nothing_behind() -> None:
     before = host()
-    done = run_kvbus("lab", "-o", "json")
+    done = run_lab("-o", "json")
     assert done.returncode == 0, done.stdout + done.stderr
     assert host() == before
     report: dict[str, Any] = json.loads(done.stdout)
@@ -123,7 +127,7 @@ def test_lab_scenario_passes_and_leaves_nothing_behind() -> None:
 @pytest.mark.usefixtures("machine")
 def test_failed_expectation_fails_the_lab_scenario(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVBUS_KEYSPACES__DEFAULT__W", "1")
-    done = run_kvbus("lab")
+    done = run_lab()
     assert done.returncode == 1
     assert "check failed: put A through n1 should return degraded, but returned ok" in done.stderr
     assert "put old" in done.stdout, "what was seen until then is shown"
@@ -159,7 +163,7 @@ def test_command_in_the_lab_can_partition_and_heal(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("KVBUS_KEY", "/another/clusters.key")
     before = host()
     (tmp_path / "somebodys.py").write_text(_SOMEBODYS_TEST, encoding="utf-8")
-    done = run_kvbus("lab", "--run", "--", sys.executable, str(tmp_path / "somebodys.py"))
+    done = run_lab("--run", "--", sys.executable, str(tmp_path / "somebodys.py"))
     assert done.returncode == 7, done.stdout + done.stderr
     assert host() == before
     seen: dict[str, Any] = json.loads(done.stdout)
@@ -210,7 +214,7 @@ def test_missing_bridge_filtering_is_reported_with_the_nft_error(
     (tmp_path / "nft").write_text("#!/bin/sh\necho 'Operation not supported' >&2\nexit 1\n", encoding="utf-8")
     (tmp_path / "nft").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    done = run_kvbus("lab", "-o", "json")
+    done = run_lab("-o", "json")
     assert done.returncode == 1
     message = json.loads(done.stdout)["error"]["message"]
     assert "CONFIG_NF_TABLES_BRIDGE" in message
@@ -219,7 +223,7 @@ def test_missing_bridge_filtering_is_reported_with_the_nft_error(
 
 @pytest.mark.usefixtures("machine")
 def test_missing_program_is_reported_before_the_lab_starts() -> None:
-    done = run_kvbus("lab", "--run", "--", "no-such-program", "--with", "options")
+    done = run_lab("--run", "--", "no-such-program", "--with", "options")
     assert done.returncode == 1
     assert "command 'no-such-program' not found" in done.stderr
 
@@ -247,14 +251,14 @@ def test_cut_and_heal_outside_a_lab_explain_how_to_run_them(
     words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KVBUS_LAB", raising=False)
-    done = run_kvbus("lab", *words)
+    done = run_lab(*words)
     assert done.returncode == 1
     assert "kvbus lab --run -- COMMAND" in done.stderr
     monkeypatch.setenv("KVBUS_LAB", "/dev/shm/kvbus-lab")
-    assert "which is not a lab" in run_kvbus("lab", *words).stderr
+    assert "which is not a lab" in run_lab(*words).stderr
 
 
 def test_usage_error_exits_with_status_2() -> None:
-    assert run_kvbus("lab", "--nodes", "2").returncode == 2
-    assert run_kvbus("lab", "--run").returncode == 2
-    assert run_kvbus("lab", "--nonsense").returncode == 2
+    assert run_lab("--nodes", "2").returncode == 2
+    assert run_lab("--run").returncode == 2
+    assert run_lab("--nonsense").returncode == 2

@@ -21,12 +21,12 @@ PIPE_BYTES = 4096
 TALKATIVE = """
 import logging, os, warnings
 from kvbus.runtime.logs import configure_logs
-from kvbus.runtime.server import Server
+from kvbus.runtime.server import Server, _log_event
 try:
     configure_logs("n1")
     server = Server.__new__(Server)
     for number in range(200):
-        server._log_event("serving", {"number": number, "unknown": {("a", 1): object()}})
+        _log_event("serving", {"number": number, "unknown": {("a", 1): object()}})
         logging.getLogger("uvicorn.error").error("%d requests", "many")
         warnings.warn(f"warning {number}")
     print("goes on", flush=True)
