@@ -39,6 +39,10 @@ The client gets no further replies during this time, so the pause must end befor
 _POLL_SECONDS = 0.02
 _ALERT_POLL_SECONDS, _ALERT_SECONDS = 0.002, 5.0
 """Clients that have reached the limit will do so again, so the thread then polls more often and always counts."""
+_ALERT_BYTES = 8 << 20
+"""The limit during that time. It is lower, because ZeroMQ also holds a part of each such client's next request."""
+_TURN_SECONDS = 1.0
+"""A client that has been paused for this long need not wait for its turn, because its heartbeat would time out."""
 _POLL_COST_FACTOR = 10
 """With thousands of connections, the interval between two polls grows to this multiple of a poll's CPU time."""
 _CLOCK_PROCESS_CPUTIME_ID = 2
@@ -50,11 +54,12 @@ class _Throttle:
     """One paused client.
 
     Attributes:
-        until: The end of the pause, unless the event loop empties the socket earlier.
+        until: The end of the pause, unless the client's turn comes earlier.
         allowed_bytes: The bytes that the connection had received when the pause began, and the window that was open.
     """
 
     connection: Connection
+    paused_at: float
     until: float
     allowed_bytes: int
 
@@ -66,7 +71,7 @@ class _Throttle:
 
 
 class BackPressure:
-    """Bounds the bytes that wait in ZeroMQ's queue, by pausing clients until the event loop has emptied the socket.
+    """Bounds the bytes that wait in ZeroMQ's queue, by pausing clients until the event loop has caught up.
 
     A thread does this, because an overloaded loop polls too rarely, and a loop that is waiting for the disk does not
     poll at all. It pauses a client for two reasons:
@@ -121,17 +126,18 @@ class BackPressure:
         while self._is_running:
             started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
             if has_drained:
-                self._release_all()
-            if is_alert or not has_drained:
+                self._start_round()
+            if is_alert or self._throttles or not has_drained:
                 self._apply_reports()
                 self._limit_unread_bytes(received_bytes_by_descriptor(self._port, highest_descriptor()))
                 self._poll_throttles()
-            seconds = _ALERT_POLL_SECONDS if is_alert or self._throttles else _POLL_SECONDS
+            seconds = _ALERT_POLL_SECONDS if is_alert else _POLL_SECONDS
             seconds = max(seconds, (thread_time() - started_at) * _POLL_COST_FACTOR)
             # Receiving costs CPU time, so a process that uses none needs no poll, and an idle node is never woken.
             if self._throttles or not _sleep_for_cpu_time(seconds):
                 sleep(seconds)
-        self._release_all()
+        for descriptor in list(self._throttles):
+            self._release(descriptor)
 
     def _apply_reports(self) -> None:
         while self._reports:
@@ -151,11 +157,12 @@ class BackPressure:
                 self._release(descriptor)
                 earlier = 0
             self._unread[descriptor] += total - earlier
-        if self._unread.total() <= MAX_UNREAD_BYTES + self._free_queue_bytes():
+        limit = _ALERT_BYTES if monotonic() < self._alert_until else MAX_UNREAD_BYTES + self._free_queue_bytes()
+        if self._unread.total() <= limit:
             return
         self._alert_until = monotonic() + _ALERT_SECONDS
         # The clients that continue hold at most half of the limit together.
-        light_bytes = MAX_UNREAD_BYTES / (2 * len(self._unread))
+        light_bytes = limit / (2 * len(self._unread))
         for descriptor in received:
             if self._unread[descriptor] > light_bytes and (throttle := self._throttle_of(descriptor)):
                 throttle.until = inf
@@ -176,7 +183,7 @@ class BackPressure:
         if not connection.has_port(self._port):
             connection.close()
             return None
-        throttle = _Throttle(connection, -inf, connection.received_bytes() + MAX_WINDOW_BYTES)
+        throttle = _Throttle(connection, monotonic(), -inf, connection.received_bytes() + MAX_WINDOW_BYTES)
         return self._throttles.setdefault(descriptor, throttle)
 
     def _release(self, descriptor: int) -> None:
@@ -184,12 +191,18 @@ class BackPressure:
             throttle.connection.resume()
             throttle.connection.close()
 
-    def _release_all(self) -> None:
+    def _start_round(self) -> None:
+        """Begin a new count after the loop has emptied the socket, and resume the client that has waited longest.
+
+        If all clients resumed together, the node would spend most of its time on requests that it must refuse.
+        """
         self.has_drained, self._received = False, None
         self._reports.clear()
         self._unread.clear()
-        for descriptor in list(self._throttles):
-            self._release(descriptor)
+        overdue_at = monotonic() - _TURN_SECONDS
+        for position, (descriptor, throttle) in enumerate(list(self._throttles.items())):
+            if not position or throttle.paused_at <= overdue_at:
+                self._release(descriptor)
 
 
 def _sleep_for_cpu_time(seconds: float) -> bool:

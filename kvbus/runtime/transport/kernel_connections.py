@@ -1,7 +1,7 @@
 """The TCP connections behind a ZeroMQ socket, as the Linux kernel sees them: their received bytes, and a pause.
 
 A pause shrinks the connection's receive window to less than one segment. TCP does not send a part of its backlog into
-such a window (RFC 9293, 3.8.6.2.1), so only a probe of about 1 KB arrives every 0.2 s. No packet is lost, and replies
+such a window (RFC 9293, 3.8.6.2.1), so only a probe of about 1 KB arrives every 0.2 s. No data is lost, and replies
 continue to flow. A client without a backlog can still fill the window once per round trip. The last resort against it
 is to drop its packets, which TCP sends again later. Neither step needs a privilege.
 
@@ -16,10 +16,11 @@ from ctypes import PyDLL, byref, c_uint32, create_string_buffer, get_errno
 from errno import EBADF
 from fcntl import F_DUPFD_CLOEXEC
 from os import strerror
-from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP
+from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, SO_RCVBUF, SOL_SOCKET
 
 # Python's socket module does not define these constants on every platform. Sources: linux/tcp.h with its struct
-# tcp_info, linux/in.h and linux/in6.h.
+# tcp_info, linux/in.h, linux/in6.h and asm-generic/socket.h.
+_SO_BUF_LOCK = 72
 _TCP_WINDOW_CLAMP, _TCP_INFO, _BYTES_RECEIVED_AT = 10, 11, 128
 _IP_MINTTL, _IPV6_MINHOPCOUNT, _HIGHEST_TTL = 21, 73, 255
 MAX_WINDOW_BYTES = 4 << 20
@@ -48,7 +49,8 @@ class Connection:
         return _received_bytes(self.descriptor)
 
     def pause(self) -> None:
-        """Shrink the window. Repeat the call, because Linux may retune the window while data still flows."""
+        """Shrink the window and the receive buffer. Repeat the call, because Linux may enlarge the window a little."""
+        _set_option(self.descriptor, SOL_SOCKET, SO_RCVBUF, 0)
         _set_option(self.descriptor, IPPROTO_TCP, _TCP_WINDOW_CLAMP, 1)
 
     def drop_packets(self) -> None:
@@ -56,8 +58,10 @@ class Connection:
         self._set_lowest_ttl(_HIGHEST_TTL)
 
     def resume(self) -> None:
-        """Accept data at full speed again."""
+        """Accept data at full speed again. Linux before 5.14 does not resume its tuning of the receive buffer."""
         self._set_lowest_ttl(0)
+        _set_option(self.descriptor, SOL_SOCKET, SO_RCVBUF, MAX_WINDOW_BYTES // 2)
+        _set_option(self.descriptor, SOL_SOCKET, _SO_BUF_LOCK, 0)
         _set_option(self.descriptor, IPPROTO_TCP, _TCP_WINDOW_CLAMP, MAX_WINDOW_BYTES)
 
     def _set_lowest_ttl(self, ttl: int) -> None:

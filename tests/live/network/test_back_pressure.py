@@ -122,6 +122,19 @@ def test_paused_client_that_never_has_a_backlog_is_stopped_too(host, monkeypatch
         assert router.recv_multipart()[1] == b"%500d" % arrived
 
 
+def test_paused_clients_resume_one_at_a_time(monkeypatch):
+    for name in ("PAUSE_SECONDS", "_TURN_SECONDS"):
+        monkeypatch.setattr(f"kvbus.runtime.transport.back_pressure.{name}", 60.0)
+    with watched_router(heartbeat_ms=0) as (pressure, router, connect):
+        dealers = [paused_dealer(pressure, router, connect)[0] for _ in range(2)]
+        bodies = [send_backlog(dealer, 700) for dealer in dealers]
+        pressure.has_drained = True
+        arrived = take_all(router)
+        assert len(bodies[0]) <= len(arrived) < len(bodies[0]) + len(bodies[1])
+        pressure.has_drained = True
+        assert sorted(arrived + take_all(router)) == sorted(bodies[0] + bodies[1])
+
+
 def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:
     batch, batches = zmq.Frame(bytes(1 << 20)), 200
     with watched_router(heartbeat_ms=0) as (pressure, router, connect):
