@@ -16,6 +16,8 @@ _BYTES_PER_REST = 64 << 10
 """The rate is this many bytes for each ``Engine.rest_seconds``."""
 _FREE_BYTES = 4096
 """A writer may exceed its share by this much, so that a few small writes never wait."""
+_LARGE_BYTES = 2 << 20
+"""Larger writes take turns. Each writer may start one write on credit, and several of these would fill the memory."""
 POLL_SECONDS = 0.01
 """The interval at which waiting writers check the budget again."""
 _MAX_ACK_DELAY_SECONDS = 2.0
@@ -53,7 +55,7 @@ class StorageBudget:
         """Charge a client's write, or return False if its writer must wait. The rate must be limited."""
         self._pay_debts(now)
         debt = self._debt_bytes.get(writer, 0.0)
-        if self._wait_seconds(debt) > 0:
+        if self._wait_seconds(debt) > 0 or (size_bytes > _LARGE_BYTES and self._has_large_debt()):
             return False
         self._debt_bytes[writer] = debt + size_bytes
         return True
@@ -79,6 +81,9 @@ class StorageBudget:
             out.send_peer(*self.delayed.popleft()[1:])
         if self.delayed:
             out.wake(self.delayed[0][0])
+
+    def _has_large_debt(self) -> bool:
+        return any(debt > _LARGE_BYTES for writer, debt in self._debt_bytes.items() if writer != _TRANSFERS)
 
     def _pay_debts(self, now: float) -> None:
         if now >= self._paid_at + POLL_SECONDS:

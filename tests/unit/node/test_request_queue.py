@@ -454,6 +454,14 @@ def test_writers_share_one_storage_budget_and_a_light_writer_does_not_wait(clien
     assert server.limited[Limit.STORAGE] >= 12
 
 
+def test_writers_cannot_all_start_a_huge_write_on_credit():
+    budget, size_bytes = StorageBudget(), 10 << 20
+    budget.update((64 << 10) / size_bytes, now=0.0)
+    assert [budget.try_write(writer, size_bytes, 0.0) for writer in "abc"] == [True, False, False]
+    assert budget.try_write("light", 100, 0.0)
+    assert budget.try_write("b", size_bytes, 2.0)
+
+
 def test_reads_overtake_the_waiting_writes_of_other_keys():
     server = behind()
     writes = [send_bulk(server), send_bulk(server, [b"a"]), send_bulk(server), send_bulk(server, [b"b"])]
