@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Container, Iterator
-from errno import ECONNRESET, EPIPE
+from errno import EBADF, ECONNRESET, EPIPE
 from functools import partial
+from socket import AF_INET, IPPROTO_TCP, SOCK_STREAM
+from socket import socket as system_socket
 from struct import Struct
 
 import zmq
@@ -19,6 +22,8 @@ from kvbus.wire.fragments import CLIENT_MARKER, FRAGMENT_BYTES, split
 # would restart a timer for each ping, and libzmq 4.3.5 searches its timers linearly.
 _HEARTBEAT_MS = 1000
 _HEARTBEAT_TIMEOUT_MS = 1000
+STALE_SECONDS = 3.0
+"""The heartbeats end a connection that is silent for this long, unless the process is frozen and sends none."""
 _RECONNECT_MS = 24 * 3600 * 1000
 _CONNECT_TIMEOUT_MS = 1000
 _HANDSHAKE_MS = 2000
@@ -29,6 +34,8 @@ _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 _NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _EVENT = Struct("=HI")
+# The fields tcpi_state and tcpi_last_data_recv of Linux's struct tcp_info, and the state TCP_ESTABLISHED.
+_TCP_INFO, _STATE_AND_SILENCE_MS, _ESTABLISHED = 11, Struct("=B51xI"), 1
 _FAILURES = (
     zmq.EVENT_DISCONNECTED
     | zmq.EVENT_CONNECT_RETRIED
@@ -93,11 +100,12 @@ class DealerConnection:
         self._accepts_fragments = accepts_fragments
         # The first request after the hello is a fragment, which allows the node to split its replies.
         self._bytes_until_fragment = 0
+        self._descriptor: int | None = None
         self.failure: Failure | None = None
         """The reason why the ZeroMQ handshake failed, if the node aborted it."""
         try:
             credentials.apply_to(socket)
-            self.monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILURES)
+            self.monitor = socket.get_monitor_socket(zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILURES)
             socket.connect(endpoint)
         except (zmq.ZMQError, ConfigError):
             socket.close(0)
@@ -152,6 +160,9 @@ class DealerConnection:
         try:
             while True:
                 event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+                if event == zmq.EVENT_CONNECTED:
+                    self._descriptor = value
+                    continue
                 if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                     self.failure = Failure.UNKNOWN_KEY
                 elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL or (
@@ -161,6 +172,26 @@ class DealerConnection:
                 yield LinkState.CONNECTED if event == zmq.EVENT_HANDSHAKE_SUCCEEDED else LinkState.DOWN
         except zmq.Again:
             return
+
+    def is_stale(self) -> bool:
+        """Return whether the connection may have died while the process was frozen. Only Linux can tell.
+
+        The kernel sees the replies to the heartbeats of an idle client, which ZeroMQ hides. A thawed process would
+        otherwise send a write before ZeroMQ has noticed the loss, and the outcome of that write would be unknown.
+        """
+        if self._descriptor is None or sys.platform != "linux":
+            return False
+        try:
+            borrowed = system_socket(AF_INET, SOCK_STREAM, 0, self._descriptor)
+            try:
+                info = borrowed.getsockopt(IPPROTO_TCP, _TCP_INFO, _STATE_AND_SILENCE_MS.size)
+            finally:
+                borrowed.detach()
+        except OSError as error:
+            # ZeroMQ has just closed the descriptor, or a sandbox has no such option.
+            return error.errno == EBADF
+        state, silence_ms = _STATE_AND_SILENCE_MS.unpack(info)
+        return state != _ESTABLISHED or silence_ms >= STALE_SECONDS * 1000
 
     def close(self) -> None:
         """Close both sockets."""

@@ -15,7 +15,7 @@ import zmq
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine
 from kvbus.client.transport.address_rotation import AddressRotation
-from kvbus.client.transport.connection import DealerConnection
+from kvbus.client.transport.connection import STALE_SECONDS, DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.errors import ConfigError
 from kvbus.system.dns import Resolver
@@ -78,7 +78,7 @@ class SocketPool:
         self._resolver = Resolver(may_wait=True)
         # The connection attempts for nodes that are not currently reachable.
         self._rotations: dict[str, AddressRotation] = {}
-        self._next_attempt_at = 0.0
+        self._next_attempt_at = self._check_at = 0.0
 
     def reconcile(self) -> None:
         """Open and close connections to match the addresses in the state machine."""
@@ -125,7 +125,8 @@ class SocketPool:
 
         A send can clear the descriptor's read signal, so a later poll might not report these replies.
         """
-        now = monotonic()
+        if (now := monotonic()) > self._check_at:
+            self._replace_stale(now)
         used: list[DealerConnection] = []
         for address, request_id, body in self.machine.flush(now):
             connection = self.connections[address]
@@ -134,6 +135,13 @@ class SocketPool:
             if not connection.send(body):
                 self.machine.not_sent(request_id, now)
         return used and [connection for connection in used if connection.readable()]
+
+    def _replace_stale(self, now: float) -> None:
+        self._check_at = now + STALE_SECONDS
+        for address, connection in list(self.connections.items()):
+            if self.machine.links.is_up(address) and connection.is_stale():
+                self.read_replies(connection)
+                self._reconnect(address)
 
     def read_replies(self, connection: DealerConnection) -> None:
         """Pass the replies that have arrived to the state machine."""
