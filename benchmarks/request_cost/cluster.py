@@ -13,6 +13,7 @@ import structlog
 from structlog.typing import EventDict
 
 from benchmarks.request_cost.lockstep import NEVER_SECONDS, START_SECONDS, Lockstep, wait_for_delivery
+from kvbus.client.transport.connection import DealerConnection
 from kvbus.config.loader import load_config
 from kvbus.local.folder import HOST, PORTS_PER_NODE
 from kvbus.runtime.disk.sync_thread import SyncThread
@@ -45,6 +46,8 @@ class Cluster:
         structlog.configure([self._on_log_event])
         # This thread runs after a period of CPU time, so its bytecodes would depend on the machine.
         patch.object(BackPressure, "start").start()
+        # The sockets have no heartbeats here, so a real silence says nothing about a connection.
+        patch.object(DealerConnection, "is_stale", lambda connection: False).start()
         servers = [Server(load_config(_write_config(folder, name, ports, mode), {})) for name in ports]
         # The disk counts as fast, however long its thread waits for a core.
         open_syncer = partial(SyncThread, fast_seconds=NEVER_SECONDS)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import wraps
 from inspect import iscoroutine, iscoroutinefunction
+from itertools import chain
 from typing import Any, cast
 from urllib.parse import urlsplit
 
@@ -21,7 +22,7 @@ from kvbus.client.aio.client import AsyncClient
 from kvbus.client.aio.eager_calls import mark_as_coroutine_function
 from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.api.operation import Operation
-from kvbus.client.machine.retrying_machine import origin_of
+from kvbus.client.machine.hedging import origins_of
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.sync.lock import Lock
@@ -115,14 +116,14 @@ def _traced(method: Callable[..., Any], name: str | None, tracer: Tracer, captur
 
 
 def _record_send(operations: Sequence[Operation], address: str, node: str) -> None:
-    for operation in map(origin_of, operations):
+    for operation in chain.from_iterable(map(origins_of, operations)):
         if (call := _call_of.get(operation)) is not None:
             call.retries += call.is_sent.get(operation, False)
             call.is_sent[operation], call.address, call.node = True, address, node
 
 
 def _record_degraded(operations: Sequence[Operation]) -> None:
-    for call in filter(None, map(_call_of.get, map(origin_of, operations))):
+    for call in filter(None, map(_call_of.get, chain.from_iterable(map(origins_of, operations)))):
         call.mark_degraded()
 
 

@@ -34,6 +34,7 @@ class Transaction(NamedTuple):
         reads: The keys whose values are returned, as they were before the writes.
         once: The idempotency id.
         retires_id: Whether the transaction uses up its id even if it has no writes.
+        same_partition: Whether the keys need to share only a partition, and not a hash tag.
     """
 
     keys: list[bytes]
@@ -42,6 +43,7 @@ class Transaction(NamedTuple):
     reads: Sequence[bytes]
     once: bytes | None
     retires_id: bool = False
+    same_partition: bool = False
 
 
 class TransactionCall(Call):

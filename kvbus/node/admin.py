@@ -234,6 +234,7 @@ class AdminRequests:
                 for keyspace in keyspaces
             },
             "modes": {mode: node.capabilities[mode].as_map() for mode in node.modes},
+            "partitions": len(node.topology.owners),
             "with_leader": True,
             "fragments": True,
             "direct_get": True,

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from errno import EBADF, EINVAL
 from functools import partial
 
-from kvbus.runtime.transport.sockets import Log
+Log = Callable[[str, dict[str, object]], None]
 
 
 def log_refusal(log: Log, call: str, error: OSError, effect: str) -> None:

@@ -106,7 +106,7 @@ def uninstall(names: Iterable[str] = BOUND_AT_IMPORT) -> None:
 def withdraw() -> None:
     """Put the real functions back, also in the modules that have imported a replacement, until :func:`install`."""
     uninstall()
-    for module in list(sys.modules.values()):
+    for module in list[object](sys.modules.values()):
         # A lazy module would be loaded by an ordinary attribute access.
         namespace: dict[str, object]
         namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}

@@ -40,7 +40,7 @@ BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = (
     "deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets",
-    "retry_writes",
+    "retry_writes", "hot_key",
 )  # fmt: skip
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "tiny_levels", "racks", "sync")

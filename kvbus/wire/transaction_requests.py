@@ -49,7 +49,7 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
     once, retires_id = request_fields.once(fields, "a transaction"), request_fields.flag(fields, "retire")
     if retires_id and once is None:
         raise BadRequest("retire needs once, the id to use up; send both, or omit retire")
-    return Transaction(keys, expected, written, reads, once, retires_id)
+    return Transaction(keys, expected, written, reads, once, retires_id, request_fields.flag(fields, "same_partition"))
 
 
 def _array(fields: Mapping[str, object], name: str) -> list[object]:

@@ -39,21 +39,27 @@ class Frame:
     """Operations that are sent to one node in one request.
 
     ``group`` is the number of a replica set in the routing table. The frame is sent to that set's coordinator.
-    ``size_bytes`` is the total size of a batch's keys, values and contexts.
+    ``size_bytes`` is the total size of a batch's keys, values and contexts. ``gets`` holds the gets that each put will
+    answer. See :mod:`kvbus.client.machine.queued_gets`.
     """
 
-    __slots__ = ("group", "operations", "size_bytes")
+    __slots__ = ("gets", "group", "operations", "size_bytes")
 
     def __init__(self, group: int) -> None:
         self.group = group
         self.operations: list[Operation] = []
         self.size_bytes = 0
+        self.gets: dict[Operation, list[Operation]] | None = None
 
     def add(self, operation: Operation) -> None:
         """Add an operation to the frame. Only puts join a frame later, so only their size is counted."""
         self.operations.append(operation)
         if operation.kind == "put":
             self.size_bytes += len(operation.key or b"") + len(operation.value or b"") + len(operation.ctx or b"")
+
+    def has_room(self, batch_keys: int) -> bool:
+        """Return whether another operation may join a batch."""
+        return len(self.operations) < batch_keys and self.size_bytes < FRAME_BYTES
 
     def encode(self, request_id: int, now: float, with_leader: bool = False) -> bytes:
         """Return the request's body. ``with_leader`` asks the node to report the leader of the key's Raft group."""

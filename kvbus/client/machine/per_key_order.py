@@ -5,7 +5,7 @@ operations go to different nodes or one of them is retried.
 
 There are two exceptions. Consecutive operations of the same kind may be in flight together if their order does not
 matter: gets, deletes, increments, and writes that expect the same revision. Consecutive puts with the same options are
-sent in one frame (one request message).
+sent in one frame (one request message), which also answers the gets between them (see :mod:`.queued_gets`).
 
 A transaction joins the queues of all its keys at once, and is sent when it is at the front of every queue.
 """
@@ -18,7 +18,8 @@ from typing import cast
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import transaction_keys
-from kvbus.client.machine.batching import DEADLINE_SHARE, FRAME_BYTES, Frame
+from kvbus.client.machine.batching import DEADLINE_SHARE, Frame
+from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.timeouts import is_past_halfway
 from kvbus.core.operations import OPERATIONS
 from kvbus.core.ordering.per_key_order import KeyOrder
@@ -93,31 +94,39 @@ class KeyOrders:
                 ready.append(order.begin(key))
         return ready
 
-    def add_queued_puts(self, frame: Frame, batch_keys: int) -> None:
-        """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full."""
+    def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
+        """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
+
+        If ``takes_gets``, the frame also takes the gets that its puts can answer.
+        """
         first = frame.operations[0]
         order = self._orders[first.params.keyspace]
         if not order.has_waiting or first.alone:
             return
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
-        for key in [operation.key or b"" for operation in frame.operations]:
-            while len(frame.operations) < batch_keys and frame.size_bytes < FRAME_BYTES:
-                following = order.next(key)
-                if following is None or following.alone or following.deadline > latest:
+        for put in list(frame.operations):
+            key, last = put.key or b"", put
+            while (following := order.next(key)) is not None and not following.alone and following.deadline <= latest:
+                if following.kind == "get":
+                    if not (takes_gets and following.deadline >= first.deadline and can_answer(last, following)):
+                        break
+                    frame.gets = frame.gets or {}
+                    frame.gets.setdefault(last, []).append(order.begin(key))
+                elif following.kind == "put" and following.params == first.params and frame.has_room(batch_keys):
+                    frame.add(last := order.begin(key))
+                else:
                     break
-                if following.kind != "put" or following.params != first.params:
-                    break
-                frame.add(order.begin(key))
 
     def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
         """Return the operations of a frame that may be resent now.
 
-        If the frame has several puts on one key, only the first is returned. The others go back into the key's queue.
+        If the frame has several operations on a key that it writes, only the first is returned. The others go back into
+        the key's queue.
         """
         firsts: dict[bytes | None, Operation] = {}
         for operation in operations:
             firsts.setdefault(operation.key, operation)
-        if len(firsts) == len(operations) or operations[0].kind in ("get", "incr"):
+        if len(firsts) == len(operations) or all(operation.kind in ("get", "incr") for operation in operations):
             return list(operations)
         for operation in reversed(operations):
             if operation.key is not None and firsts[operation.key] is not operation:

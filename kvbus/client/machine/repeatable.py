@@ -5,26 +5,29 @@
 - A put, a delete and a ``cas`` are sent as a transaction with such an id.
 - A touch is tied to one revision. If its outcome is unknown, the value is written again, which ends that revision.
 
-An AP keyspace refuses all these forms of a write. The operation is then sent once, as the caller has issued it.
+An AP keyspace refuses all these forms of a write, and a leader whose time is disputed refuses ids. The operation is
+then sent once, as the caller has issued it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any, cast
 
 from kvbus.client.api import failover, requests
 from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, ID_BYTES, Schedule, is_unknown
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.machine.hedging import Request
 from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, plain_outcome
 from kvbus.core.operations import WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
 from kvbus.rejections import rejected_field
 
-Steps = failover.Steps[Operation, Outcome]
+Steps = failover.Steps[Request, Outcome]
 Fields = dict[str, Any]
 
 _REFUSALS = (BadRequest, TooLarge, UnknownOp, Unsupported)
@@ -49,9 +52,12 @@ class RepeatedCall:
 
     def send_once(self) -> Steps:
         """Send the operation as the caller has issued it."""
-        timeout_ms = Schedule(self._clock, self._deadline, is_repeatable=False).timeout_ms()
-        outcome: Outcome = yield self._copy(self._fields, timeout_ms)
+        outcome: Outcome = yield self._copy(self._fields, inf)
         return outcome
+
+    def commit_batch(self) -> Steps:
+        """Repeat a transaction that stands for a batch of writes."""
+        return self._commit(self._fields)
 
     def send_until_decided(self) -> Steps:
         """Repeat the operation until its outcome is known or its deadline is near."""
@@ -99,7 +105,7 @@ class RepeatedCall:
         )
         return TxnReply(outcome.rev, []) if isinstance(outcome, TxnReply) and not is_callers_id else outcome
 
-    def _read_and_commit(self) -> failover.Steps[Operation, Outcome | None]:
+    def _read_and_commit(self) -> failover.Steps[Request, Outcome | None]:
         """Split a transaction that reads and writes, because a replayed one no longer has the earlier values."""
         reads: Fields = {name: self._fields[name] for name in ("expect", "get") if name in self._fields}
         writes = {name: value for name, value in self._fields.items() if name not in reads}
@@ -115,7 +121,7 @@ class RepeatedCall:
                 return outcome._replace(reads=before.reads) if isinstance(outcome, TxnReply) else outcome
         return None
 
-    def _touch(self) -> failover.Steps[Operation, Outcome | None]:
+    def _touch(self) -> failover.Steps[Request, Outcome | None]:
         if "rev" in self._fields:
             return (yield from self._touch_revision(self._fields["rev"]))
         for _ in range(_MAX_ROUNDS):
@@ -131,8 +137,11 @@ class RepeatedCall:
         return None
 
     def _touch_revision(self, rev: int) -> Steps:
-        def send(timeout_ms: int) -> Operation:
-            return self._copy({**self._fields, "rev": rev}, min(timeout_ms, int(FIRST_ATTEMPT_SECONDS * 1000)))
+        def send(timeout_ms: int) -> Request:
+            # A touch has no id, so it cannot have a second copy. Half of the time is kept for the rewrite.
+            request = self._copy({**self._fields, "rev": rev}, inf)
+            request.deadline = self._clock() + min(timeout_ms / 1000, max(FIRST_ATTEMPT_SECONDS, timeout_ms / 2000))
+            return request
 
         outcome: Outcome = yield from failover.repeat(send, Schedule(self._clock, self._deadline, is_repeatable=False))
         if not is_unknown(outcome) or not isinstance(current := (yield from self._get()), GetReply):
@@ -150,16 +159,18 @@ class RepeatedCall:
             return (yield from self._read(partial(self._request, "get", {"any_type": True})))
         return outcome
 
-    def _read(self, send: Callable[[int], Operation]) -> Steps:
+    def _read(self, send: Callable[[int], Request]) -> Steps:
         return failover.read(send, self._clock, self._deadline)
 
-    def _copy(self, fields: Fields, timeout_ms: int) -> Operation:
+    def _copy(self, fields: Fields, patience_ms: float) -> Request:
         original = self._operation
-        copy = self._request(original.kind, fields, timeout_ms)
+        copy = self._request(original.kind, fields, patience_ms)
         copy.value, copy.ctx, copy.alone = original.value, original.ctx, original.alone
         return copy
 
-    def _request(self, kind: str, fields: Fields, timeout_ms: int) -> Operation:
+    def _request(self, kind: str, fields: Fields, patience_ms: float) -> Request:
+        """Return a request with the call's whole deadline. The schedule's timeout only decides when it is copied."""
         keyspace, deadline_ms, _ = self._operation.params
-        params = RequestParams(keyspace, min(timeout_ms, deadline_ms), tuple(fields.items()))
-        return Operation(kind, params, self._operation.key)
+        request = Request(kind, RequestParams(keyspace, deadline_ms, tuple(fields.items())), self._operation.key)
+        request.deadline, request.patience_seconds = self._deadline, patience_ms / 1000
+        return request

@@ -23,8 +23,9 @@ A *flush* turns the queued operations into frames, and a *sweep* fails the opera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from itertools import repeat
 from math import inf
 from typing import ClassVar, Literal, NamedTuple
 
@@ -36,11 +37,13 @@ from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.direct_gets import DirectGets
 from kvbus.client.machine.discovery import TopologyDiscovery
 from kvbus.client.machine.handshake import AWAIT_STOP_BODY, AWAIT_STOP_ID, HELLO_ID, Handshakes
+from kvbus.client.machine.keyspace_modes import KeyspaceModes
 from kvbus.client.machine.leader_hints import SILENCE_SECONDS, LeaderHints
 from kvbus.client.machine.locality import PING_BODY, PING_ID, Locality
 from kvbus.client.machine.node_health import AWAIT_LINKS_ID, LAG_ID, PROBE_ID, SUSPECT_SECONDS, NodeHealth
 from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.machine.per_key_order import KeyOrders
+from kvbus.client.machine.queued_gets import resolve
 from kvbus.client.machine.retries import AVOID_SECONDS, RetryPolicy, superseded_puts
 from kvbus.client.machine.routing import ANY_NODE, RoutingTable, former_members
 from kvbus.client.machine.throttle import AdaptiveThrottle
@@ -115,6 +118,13 @@ def _is_pinned(operation: Operation) -> bool:
     return type(operation) is WatchRequest and operation.address is not None
 
 
+def _with_gets(frame: Frame) -> list[Operation]:
+    """Return the operations of a frame and the gets that they answer, in the order of the calls on each key."""
+    if (gets := frame.gets) is None:
+        return frame.operations
+    return [each for operation in frame.operations for each in (operation, *gets.get(operation, ()))]
+
+
 def _only_key(frame: Frame) -> bytes | None:
     """Return the key that a frame is routed by, or None if the frame is a batch."""
     first = frame.operations[0]
@@ -167,7 +177,7 @@ class ClientMachine:
     ) -> None:
         self.links = NodeLinks(addresses)
         self.unmatched_replies = 0
-        self.degraded_writes = 0
+        self.degraded_writes = self.gets_from_puts = 0
         self.watches = Watches(self)
         self._direct = routing == "direct"
         self._packing = packing
@@ -187,6 +197,7 @@ class ClientMachine:
             self._refresh_topology,
             self._end_direct_get,
         )
+        self._modes = KeyspaceModes()
         self._throttle = AdaptiveThrottle()
         self._submitted: list[Operation] = []
         self._waiting: list[Operation] = []
@@ -347,7 +358,7 @@ class ClientMachine:
     def _send(self, frames: Sequence[Frame], table: RoutingTable | None, sends: list[Send], now: float) -> None:
         """Route and encode frames, and append them to ``sends``. Those that cannot be sent yet wait again."""
         unsent: list[Operation] = []
-        too_large: list[Operation] = []
+        too_large: list[tuple[Frame, str]] = []
         links, in_flight, hints = self.links, self._in_flight, self._leader_hints
         count = 0 if len(frames) == 1 else sum(len(frame.operations) for frame in frames)
         is_burst = self._open_operations + count > _BURST_OPERATIONS
@@ -367,7 +378,8 @@ class ClientMachine:
             raft_group, with_leader = None, False
             if first.kind in WRITES:
                 if first.kind == "put":
-                    self._key_orders.add_queued_puts(frame, self._handshakes.batch_keys)
+                    takes_gets = first.params.keyspace in self._modes.puts_answer_gets and self._packing
+                    self._key_orders.add_queued_puts(frame, self._handshakes.batch_keys, takes_gets=takes_gets)
                 if first.params.keyspace in hints.keyspaces and table is not None and (key := _only_key(frame)):
                     raft_group = table.first_partition(first.params.keyspace, key)
                     address = hints.leader(raft_group, now) or address
@@ -377,9 +389,7 @@ class ClientMachine:
                     with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
             body = frame.encode(request_id, now, with_leader)
             if len(body) > REQUEST_BYTES:
-                for operation in operations:
-                    operation.settle(TooLarge(f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
-                too_large += operations
+                too_large.append((frame, f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
                 continue
             deadline = first.deadline
             if is_burst:
@@ -388,11 +398,11 @@ class ClientMachine:
             self._open_operations += len(operations)
             sends.append(Send(address, request_id, body))
             if ClientMachine.on_send is not None:
-                ClientMachine.on_send(operations, address, self._handshakes.names().get(address, ""))
+                ClientMachine.on_send(_with_gets(frame), address, self._handshakes.names().get(address, ""))
         if unsent:
             self._waiting[:0] = unsent
-        if too_large:
-            self._unblock_each(too_large)
+        for frame, message in too_large:
+            self._end_frame(frame, [TooLarge(message) for _ in frame.operations], (), now)
 
     def _route_increment(self, increment: Operation, request_id: int, preferred: str, now: float) -> str:
         """Return the node that has the key's previous increment in flight, or else ``preferred``.
@@ -414,7 +424,11 @@ class ClientMachine:
             number, values, token = plain
             if (sent := self._in_flight.get(number)) is not None and sent.address == address:
                 operations = sent.frame.operations
-                if len(operations) == 1 and operations[0].kind == ("put" if values is None else "get"):
+                if (
+                    len(operations) == 1
+                    and operations[0].kind == ("put" if values is None else "get")
+                    and not sent.frame.gets
+                ):
                     self._close(number)
                     if self._throttle.keyspaces:
                         self._throttle.record_accepted(operations[0].params.keyspace, 1)
@@ -471,32 +485,55 @@ class ClientMachine:
             self._on_topology_reply(address, results[0])
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
-        is_frame_rejected = reply.get("ok") is not True
-        if is_frame_rejected and isinstance(refusal := results[0], Overloaded) and is_sustained(refusal):
+        if reply.get("ok") is not True and isinstance(refusal := results[0], Overloaded) and is_sustained(refusal):
             self._throttle.record_overload(operations[0].params, refusal, self._open_operations + count, now)
         elif self._throttle.keyspaces and not isinstance(results[0], Overloaded):
             self._throttle.record_accepted(operations[0].params.keyspace, count)
-        final = superseded_puts(operations, results) if kind == "put" and reply.get("errors") else ()
-        retries: list[Operation] = []
+        has_errors = any(map(isinstance, results, repeat(ClientError)))
+        retries = self._choose_retries(request, results, reply, now) if has_errors else ()
+        self._end_frame(request.frame, results, retries, now)
+        self._apply_topology(now)
+
+    def _choose_retries(
+        self, request: _Request, results: Sequence[Outcome], reply: Fields, now: float
+    ) -> dict[Operation, None]:
+        """Return the failed operations of a request that are sent again."""
+        operations = request.frame.operations
+        is_pinned, is_frame_rejected = _is_pinned(operations[0]), reply.get("ok") is not True
+        final = superseded_puts(operations, results) if operations[0].kind == "put" and reply.get("errors") else ()
+        retries: dict[Operation, None] = {}
         for operation, outcome in zip(operations, results, strict=True):
             if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
-                is_batched = count > 1 and (is_frame_rejected or operation.kind == "get")
+                is_batched = len(operations) > 1 and (is_frame_rejected or operation.kind == "get")
                 if (
                     operation not in final
-                    and self._retry_policy.should_retry(operation, outcome, address, is_batched, now)
+                    and self._retry_policy.should_retry(operation, outcome, request.address, is_batched, now)
                     and (not isinstance(outcome, Overloaded) or self._throttle.allows(operation, now))
                 ):
-                    retries.append(operation)
-                    continue
-                if isinstance(outcome, RequestTimeout):
+                    retries[operation] = None
+                elif isinstance(outcome, RequestTimeout):
                     self._shed_queue(operation, request.sent_at, now)
-            operation.settle(outcome)
+        return retries
+
+    def _end_frame(self, frame: Frame, results: Sequence[Outcome], retries: Collection[Operation], now: float) -> None:
+        """Complete the operations of a frame with their results, except for the ``retries``, which are sent again."""
+        ended, resent = frame.operations, [*retries]
+        results_of_ended = results
         if retries:
-            self._resend(retries, now)
-            retried = dict.fromkeys(retries)
-            operations = [operation for operation in operations if operation not in retried]
-        self._waiting += self._key_orders.ended(operations)
-        self._apply_topology(now)
+            results_of_ended = [result for each, result in zip(ended, results, strict=True) if each not in retries]
+            ended = [operation for operation in ended if operation not in retries]
+        for operation, outcome in zip(ended, results_of_ended, strict=True):
+            operation.settle(outcome)
+        if frame.gets:
+            answers, resent = resolve(frame, results, retries, now)
+            for get, outcome in answers:
+                get.settle(outcome)
+            self.gets_from_puts += len(answers)
+            ended = [*ended, *(get for get, _ in answers)]
+            self._waiting += self._modes.refresh(frame.operations[0].params.keyspace, now)
+        if resent:
+            self._resend(resent, now)
+        self._waiting += self._key_orders.ended(ended)
 
     def outdated(self) -> list[str]:
         """Return the addresses whose connection has outdated credentials and can be replaced now.
@@ -526,7 +563,7 @@ class ClientMachine:
             return
         request = self._close(request_id)
         self.links.avoid(request.address, now + SWEEP_SECONDS)
-        operations = self._key_orders.requeue(request.frame.operations)
+        operations = self._key_orders.requeue(_with_gets(request.frame))
         self._waiting[self._requeued : self._requeued] = operations
         self._requeued += len(operations)
 
@@ -540,14 +577,11 @@ class ClientMachine:
         late = now - MARGIN_SECONDS
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
-            if self._has_choice:
-                if self.links.nodes[request.address].heard_at < request.sent_at:
-                    self.links.record_failure(request.address, now)
-                self._health.suspect(request.address, now + AVOID_SECONDS, has_timed_out=True)
+            self._suspect_late_node(request.address, request.sent_at, now)
             for operation in request.frame.operations:
-                operation.settle(timeout(operation, request.address))
                 self._shed_queue(operation, request.sent_at, now)
-            self._waiting += self._key_orders.ended(request.frame.operations)
+            errors = [timeout(operation, request.address) for operation in request.frame.operations]
+            self._end_frame(request.frame, errors, (), now)
         if (self._in_flight and self._has_choice) or self._health.is_measuring:
             self._leave_silent_nodes(now)
         if latest := self._latest_increments:
@@ -557,6 +591,13 @@ class ClientMachine:
             self._handshakes.check_due(now)
             self._expire_waiting(now)
         self._fail_queued(self._key_orders.overdue(now))
+
+    def _suspect_late_node(self, address: str, sent_at: float, now: float) -> None:
+        """Prefer other nodes, because this one has not replied in time to a request that was sent at ``sent_at``."""
+        if self._has_choice:
+            if self.links.nodes[address].heard_at < sent_at:
+                self.links.record_failure(address, now)
+            self._health.suspect(address, now + AVOID_SECONDS, has_timed_out=True)
 
     def _shed_queue(self, timed_out: Operation, sent_at: float, now: float) -> None:
         """Shorten the queue of a key if an operation has timed out after it spent most of its deadline waiting.
@@ -598,7 +639,7 @@ class ClientMachine:
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed = [], [], []
         for request_id in list(self._in_flight):
-            for operation in self._close(request_id).frame.operations:
+            for operation in _with_gets(self._close(request_id).frame):
                 operation.settle(closed_in_flight())
 
     def _admit(self, now: float) -> None:
@@ -763,6 +804,8 @@ class ClientMachine:
         else:
             self.links.set(address, LinkState.UP)
             self.links.record_recovery(address, now)
+            self._modes.learn(reply)
+            self._modes.asked_at = now
             if reply.get("stopping") is True:
                 self.links.avoid(address, inf, Reason.STOPPING)
             if reply.get(AWAIT_LINKS) is True and self._has_choice:
@@ -796,14 +839,13 @@ class ClientMachine:
         if lost:
             self._refresh_topology()
         for request_id in lost:
-            operations = self._close(request_id).frame.operations
-            if operations[0].kind in WRITES:
-                for operation in operations:
-                    operation.settle(unknown_outcome(f"the connection to {address} was lost", "connection lost"))
-                operations = self._key_orders.ended(operations)
-            elif _is_pinned(operations[0]):
-                operations.pop().settle(Unreachable(f"the connection to {address} was lost"))
-            self._waiting += operations
+            frame, problem = self._close(request_id).frame, f"the connection to {address} was lost"
+            if (first := frame.operations[0]).kind in WRITES:
+                self._end_frame(frame, [unknown_outcome(problem, "connection lost") for _ in frame.operations], (), now)
+            elif _is_pinned(first):
+                first.settle(Unreachable(problem))
+            else:
+                self._waiting += frame.operations
 
     def _on_topology_reply(self, address: str, outcome: Outcome) -> None:
         """Learn from any reply to ``topology``. A node that has left is avoided, because its topology is frozen."""

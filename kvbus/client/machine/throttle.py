@@ -13,6 +13,7 @@ from math import exp
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.machine.hedging import origins_of
 from kvbus.client.replies import retry_after_ms
 from kvbus.errors import Overloaded
 
@@ -71,7 +72,7 @@ class AdaptiveThrottle:
     def allows(self, operation: Operation, now: float) -> bool:
         """Return whether to send an operation. All operations at one time get the same answer, as a batch must."""
         account = self.keyspaces.get(operation.params.keyspace)
-        if account is None or operation.key is None or operation.kind in _EXEMPT_KINDS:
+        if account is None or operation.key is None or origins_of(operation)[0].kind in _EXEMPT_KINDS:
             return True
         if now >= account.active_until:
             del self.keyspaces[operation.params.keyspace]

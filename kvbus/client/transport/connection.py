@@ -191,7 +191,7 @@ class DealerConnection:
             # ZeroMQ has just closed the descriptor, or a sandbox has no such option.
             return error.errno == EBADF
         state, silence_ms = _STATE_AND_SILENCE_MS.unpack(info)
-        return state != _ESTABLISHED or silence_ms >= STALE_SECONDS * 1000
+        return bool(state != _ESTABLISHED or silence_ms >= STALE_SECONDS * 1000)
 
     def close(self) -> None:
         """Close both sockets."""

@@ -105,16 +105,16 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     has_registers = plan.mode != "ap" and "registers" in plan.workloads
     if Random(f"direct gets {seed}").random() < (0.7 if has_registers else 0.3):
         plan = replace(plan, workloads=(*plan.workloads, "direct_gets"))
-    plan = replace(plan, workloads=(*plan.workloads, "retry_writes"))
+    plan = replace(plan, workloads=(*plan.workloads, "retry_writes", "hot_key"))
     return replace(plan, faults=tuple(sorted((each for each in faults if each.at <= seconds), key=lambda f: f.at)))
 
 
 def _draw_workloads(rng: Random) -> tuple[str, ...]:
     """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen.
 
-    The bank, the typed workload, the direct gets and the retried writes are added separately.
+    The bank, the typed workload, the direct gets, the retried writes and the hot key are added separately.
     """
-    separate = ("touches", "bank", "typed", "direct_gets", "retry_writes")
+    separate = ("touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key")
     chosen = tuple(name for name in WORKLOADS if name not in separate and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 

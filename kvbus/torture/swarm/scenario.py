@@ -37,6 +37,7 @@ from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session
 from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching
 from kvbus.torture.swarm.typed import TYPED_RATE_SHARE, Typed
+from kvbus.torture.workloads.hot_key import HotKey
 from kvbus.torture.workloads.registers import CLIENT_TIMEOUT_SECONDS, RegisterClient
 from kvbus.torture.workloads.retried_writes import RetriedWrites
 from kvbus.torture.workloads.script import Runner
@@ -76,6 +77,7 @@ class _Workload:
         if is_cp and "counters" in plan.workloads:
             self.counters = Counters(self.session, rng, has_ttls="ttls" in plan.workloads)
         self.retried_writes: RetriedWrites | None = None
+        self.hot_key: HotKey | None = None
         self.registers = Recorder()
         self._has_registers = is_cp and "registers" in plan.workloads
 
@@ -94,6 +96,9 @@ class _Workload:
         if self.session.mode == "cp" and "retry_writes" in self._plan.workloads:
             rng = Random(f"retried writes {self._plan.seed} {self.session.keyspace}")
             self.retried_writes = RetriedWrites(self._world, rng, self.session.keyspace, end)
+        if self.session.mode == "cp" and "hot_key" in self._plan.workloads:
+            rng = Random(f"hot key {self._plan.seed} {self.session.keyspace}")
+            self.hot_key = HotKey(self._world, rng, self.session.keyspace, end)
 
     def read_all(self) -> None:
         """Start the final reads."""
@@ -289,7 +294,8 @@ class SwarmScenario:
             if (registers := workload.registers.history()).operations:
                 results += [linearizability(registers), growing_revisions(registers)]
             if not has_served_wrong_time:
-                results += [each.verdict() for each in (workload.counters, workload.retried_writes) if each is not None]
+                checked = workload.counters, workload.retried_writes, workload.hot_key
+                results += [each.verdict() for each in checked if each is not None]
             verdicts += [_in_keyspace(workload.session.keyspace, each) for each in results]
         if self._has_backups and not has_served_wrong_time:
             verdicts.append(self._backups.verdict(max(operator.losses.ap_writes_after, operator.losses.power_cut_at)))

@@ -8,10 +8,11 @@ from functools import partial
 import pytest
 
 from kvbus import AsyncClient, Client, TxnConflict
+from kvbus.client.api.options import RequestParams
 from kvbus.client.url import parse_url, split_options
-from kvbus.errors import BadRequest, ConfigError, Conflict, RequestTimeout, Unsupported
+from kvbus.errors import BadRequest, ConfigError, Conflict, NoQuorum, Overloaded, RequestTimeout, TooLarge, Unsupported
 from kvbus.sim.client import SimClient
-from kvbus.wire.cbor import decode_map
+from kvbus.wire.cbor import decode_map, dumps
 from tests.sim.worlds import settled_world
 
 KEYSPACES = {"keys": {}, "tags": {"placement": "tags"}, "typed": {"typed": True}}
@@ -196,6 +197,110 @@ def test_ap_writes_are_never_repeated(world, key):
     assert faulty.other.get(key).value == b"2"
     assert Faulty(world, "default").client.put(key, "value").ctx
     assert Faulty(world, "default").client.touch(key, 1000)
+
+
+def test_the_first_ap_write_needs_no_probe(world, key):
+    faulty = Faulty(world, "default")
+    faulty.client.put(key, "value")
+    assert [request["op"] for request in faulty.requests if request["op"] in ("put", "txn")] == ["put"]
+
+
+@pytest.mark.parametrize("keyspace", ["default", "keys"])
+def test_a_call_that_needs_most_of_its_deadline_succeeds(world, key, keyspace):
+    faulty = Faulty(world, keyspace)
+    faulty.client.get(key)
+    deliver = faulty._shell.deliver_reply
+    faulty._shell.deliver_reply = lambda *reply: world.timeline.at(world.timeline.now + 8, partial(deliver, *reply))
+    faulty.client.put(key, "value")
+    assert faulty.client.get(key).value == b"value"
+
+
+def test_requests_are_not_copied_while_their_node_answers_earlier_ones(world, key):
+    faulty = Faulty(world, "keys")
+    faulty.client.get(key)
+    deliver, start = faulty._shell.deliver_reply, world.timeline.now
+
+    def deliver_slowly(*reply):
+        number = decode_map(reply[-1])["id"]
+        first = min(request["id"] for request in faulty.requests if request["op"] == "incr")
+        delay = 0.1 * (number - first) if isinstance(number, int) else 0
+        world.timeline.at(max(start + delay, world.timeline.now), partial(deliver, *reply))
+
+    faulty._shell.deliver_reply = deliver_slowly
+    with faulty.client.pipeline() as pipeline:
+        for _ in range(40):
+            pipeline.incr(key)
+    assert world.timeline.now - start > 3
+    assert sum(request["op"] == "incr" for request in faulty.requests) == 40
+
+
+def transactions(faulty):
+    return [request for request in faulty.requests if request["op"] == "txn"]
+
+
+@pytest.mark.parametrize("keyspace", KEYSPACES)
+def test_the_writes_of_a_partition_share_one_id_and_take_effect_once(world, key, keyspace):
+    faulty, items = Faulty(world, keyspace), {b"%b/%d" % (key, number): b"mine" for number in range(1000)}
+    first = next(iter(items))
+    faulty.lose_reply(meanwhile={"op": "put", "key": first, "value": b"later"})
+    replies = faulty.client.put_many(items, ttl_ms=600_000, raise_on_error=True)
+    assert len({request["once"] for request in transactions(faulty)}) <= 64 < len(items)
+    stored = faulty.other.get_many(items, with_ttl=True)
+    assert [each.value for each in stored] == [b"later", *[b"mine"] * 999]
+    assert [each.rev for each in stored[1:]] == [each.rev for each in replies[1:]]
+    assert all(each.ttl_ms for each in stored[1:])
+    faulty.client.delete_many(items, raise_on_error=True)
+    assert not any(each.values for each in faulty.other.get_many(items))
+
+
+def test_a_refused_key_does_not_fail_the_others_of_its_partition(world, key):
+    items = {key + b"{tag}a": b"fits", key + b"{tag}b": bytes(20_000), key + b"{tag}c": b"fits"}
+    replies = Faulty(world, "tags").client.put_many(items, raise_on_error=False)
+    assert [isinstance(each, TooLarge) for each in replies] == [False, True, False]
+
+
+def test_an_older_node_gets_one_transaction_for_each_key(world, key):
+    faulty = Faulty(world, "tags")
+    deliver = faulty._shell.deliver_reply
+
+    def deliver_as_older_node(address, session, body):
+        reply = decode_map(body)
+        if "limits" in reply:
+            del reply["partitions"]
+        deliver(address, session, dumps(reply))
+
+    faulty._shell.deliver_reply = deliver_as_older_node
+    faulty.client.put_many({key + b"{tag}a": b"", key + b"{tag}b": b""}, raise_on_error=True)
+    assert [len(request["put"]) for request in transactions(faulty)] == [1, 1]
+
+
+def test_a_node_refuses_a_batch_that_spans_partitions(world):
+    replies, puts = [], [[b"%d" % number, b""] for number in range(50)]
+    client = world.open_plain_client("n1")
+    world.timeline.run(1)
+    client.ask({"op": "txn", "ks": "keys", "put": puts, "same_partition": True}, replies.append, patience=1)
+    world.timeline.run(1)
+    assert "different partitions" in replies[0]["error"]["message"]
+
+
+def test_a_write_is_sent_without_an_id_while_the_time_is_disputed(world, key, monkeypatch):
+    faulty = Faulty(world, "keys")
+    for process in world.processes.values():
+        monkeypatch.setattr(process.node.raft_mode._replicas, "is_time_disputed", lambda: True)
+    assert faulty.client.put(key, "value").rev
+    with pytest.raises(NoQuorum, match="time"):
+        faulty.client.txn(put={key: "other"}, id="mine")
+
+
+def test_a_cas_keeps_its_exemption_from_the_throttle(world, key):
+    faulty = Faulty(world, "keys")
+    faulty.client.get(key)
+    refusal = Overloaded("", details={"retry_after_ms": 60_000})
+    faulty._shell.machine._throttle.record_overload(RequestParams("keys", 60_000, ()), refusal, 0, world.timeline.now)
+    world.timeline.run(0.1)
+    with pytest.raises(Overloaded):
+        faulty.client.put(key, "value")
+    assert faulty.client.cas(key, "value", rev=0).rev
 
 
 def test_errors_name_the_call_that_was_made(world, key):

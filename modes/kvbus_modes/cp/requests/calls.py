@@ -39,7 +39,7 @@ OPERATIONS: Mapping[str, frozenset[str]] = {
     "cas": frozenset({"rev", "ttl_ms", "keep_ttl", "receipt"}),
     "touch": frozenset({"rev", "ttl_ms", "receipt"}),
     "incr": frozenset({"by", "once", "ttl_ms", "receipt"}),
-    TXN: frozenset({"expect", "put", "delete", "get", "once", "retire", "ttl_ms", "keep_ttl"}),
+    TXN: frozenset({"expect", "put", "delete", "get", "once", "retire", "same_partition", "ttl_ms", "keep_ttl"}),
     "scan": frozenset({"stale"}),
     "watch": frozenset(),
 }
@@ -249,12 +249,12 @@ class Calls:
         return columns.select(range(end))
 
     def reject_misplaced(
-        self, columns: RequestColumns, keyspace: Keyspace, started_at: float, now: float, out: Effects
+        self, columns: RequestColumns, locator: Locator, started_at: float, now: float, out: Effects
     ) -> RequestColumns:
         """Fail the transactions whose keys do not share a hash tag, and return the other transactions."""
         valid: list[int] = []
         for at, call in enumerate(cast("list[TransactionCall]", columns.calls)):
-            if (error := transactions.placement_error(call.transaction, keyspace)) is None:
+            if (error := transactions.placement_error(call.transaction, locator)) is None:
                 valid.append(at)
             else:
                 self.complete(columns.select([at]), 0, started_at, [error], 0, now, out)

@@ -542,7 +542,7 @@ class Dispatcher:
             self._fail(request, _unconfirmed_expiry(), now, out)
         for request in requests if self._replicas.is_time_disputed() else ():
             if request.request_id in self.in_flight and _has_id(request.group_request):
-                self._fail(request, _unconfirmed_time("the request has an idempotency id"), now, out)
+                self._fail(request, _unconfirmed_time("the request has an idempotency id", field="once"), now, out)
         return [request for request in requests if request.request_id in self.in_flight]
 
     def _redirect(self, request: PendingRequest, leader: NodeIndex | None, now: float, out: Effects) -> None:
@@ -667,8 +667,9 @@ def _unconfirmed_expiry() -> NoQuorum:
     return _unconfirmed_time("a key looks expired")
 
 
-def _unconfirmed_time(reason: str) -> NoQuorum:
+def _unconfirmed_time(reason: str, **details: object) -> NoQuorum:
     return NoQuorum(
         f"{reason}, but no majority of the members agrees on the time; the request was not applied; "
-        "correct the clocks, or start the members that are down"
+        "correct the clocks, or start the members that are down",
+        details=details,
     )

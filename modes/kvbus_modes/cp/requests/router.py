@@ -50,7 +50,7 @@ class Router:
             )
             return
         if columns.kind == TXN:
-            columns = self._calls.reject_misplaced(columns, locator.keyspace, started_at, now, out)
+            columns = self._calls.reject_misplaced(columns, locator, started_at, now, out)
         complete = self._complete_with_leader if columns.options.with_leader else self._calls.complete
         for part, group_request in split_operations(columns, locator, group_of, self._context.limits):
             on_response = partial(complete, part, group_request.group, started_at)

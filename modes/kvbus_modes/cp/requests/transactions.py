@@ -15,7 +15,8 @@ from collections.abc import Iterator, Sequence
 from struct import Struct, pack
 from typing import cast
 
-from kvbus.core.keyspace import Keyspace, escaped
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
+from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import Transaction, TransactionCall, Write
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
@@ -38,10 +39,16 @@ _DISPLAYED_KEY_BYTES = 64
 _KEYS_PER_READ = 32
 
 
-def placement_error(transaction: Transaction, keyspace: Keyspace) -> ClientError | None:
+def placement_error(transaction: Transaction, locator: Locator) -> ClientError | None:
     """Return the error for a transaction whose keys are not guaranteed to share a partition."""
+    keyspace = locator.keyspace
     if len(transaction.keys) == 1 or keyspace.placement == "one":
         return None
+    if transaction.same_partition:
+        if len({key[:ENGINE_HEAD_BYTES] for key in locator.engine_keys(transaction.keys)}) == 1:
+            return None
+        message = "the keys of the transaction are in different partitions; send one transaction for each partition"
+        return BadRequest(message, details={"field": "same_partition"})
     first, *others = transaction.keys
     tag = tag_of(keyspace.placement, first)
     for other in others:

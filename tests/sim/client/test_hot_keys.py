@@ -1,0 +1,117 @@
+"""A get that is queued behind a put takes that put's value, with the reply that a request would have brought."""
+
+import pytest
+
+from kvbus.errors import RequestTimeout, TooLarge
+from kvbus.sim.client import SimClient
+from kvbus.wire.cbor import decode_map
+from tests.sim.worlds import settled_world
+
+SETTINGS = {
+    "cp": {"mode": "cp"},
+    "weak": {"mode": "ap", "r": 1, "w": 1},
+    "read-all": {"mode": "ap", "r": 3, "w": 1},
+    "typed": {"mode": "ap", "typed": True},
+}
+
+
+@pytest.fixture(scope="module")
+def world():
+    world = settled_world(3, seed=1)
+    for name, settings in SETTINGS.items():
+        world.change_members("admin.keyspace", {"name": name, **settings})
+    world.timeline.run(4)
+    return world
+
+
+@pytest.fixture
+def key(request):
+    return request.node.name.encode()
+
+
+class Observed:
+    """A connected client, with the names of the key operations that it has sent."""
+
+    def __init__(self, world, keyspace):
+        self.shell, self.sent = world.open_shell(routing="direct"), []
+        self.client = SimClient(self.shell, world._pass_time, keyspace=keyspace)
+        self.client.ping()
+        self.shell.on_request = self._record
+
+    def _record(self, address, body):
+        if (op := decode_map(body)["op"]) in ("put", "mput", "get", "mget"):
+            self.sent.append(op)
+
+    def alternate(self, key, values, put_options=None, get_options=None):
+        """Put each value and get it back in one pipeline. Return the results of the puts and of the gets."""
+        with self.client.pipeline(raise_on_error=False) as pipeline:
+            pairs = [
+                (pipeline.put(key, each, **put_options or {}), pipeline.get(key, **get_options or {}))
+                for each in values
+            ]
+        return zip(*pairs, strict=True)
+
+
+@pytest.mark.parametrize("keyspace", ["default", "cp"])
+def test_alternating_puts_and_gets_take_one_request(world, key, keyspace):
+    observed, values = Observed(world, keyspace), [b"%d" % number for number in range(50)]
+    puts, gets = observed.alternate(key, values)
+    assert observed.sent == ["mput"]
+    assert [get.result().value for get in gets] == values
+    assert [(get.result().rev, get.result().ctx) for get in gets] == [
+        (put.result().rev, put.result().ctx) for put in puts
+    ]
+    assert len({(put.result().rev, put.result().ctx) for put in puts}) == len(values)
+    requested = observed.client.get(key)
+    assert (type(requested), requested, requested.rev) == (type(last := gets[-1].result()), last, last.rev)
+
+
+@pytest.mark.parametrize(
+    ("keyspace", "put_options", "get_options"),
+    [
+        ("weak", {}, {}),
+        ("read-all", {}, {}),
+        ("typed", {}, {}),
+        ("cp", {"ttl_ms": 60_000}, {}),
+        ("cp", {}, {"with_ttl": True}),
+        ("cp", {}, {"deadline_ms": 1000}),
+        ("default", {"ctx": b""}, {}),
+    ],
+)
+def test_a_get_is_sent_if_the_put_cannot_tell_its_reply(world, key, keyspace, put_options, get_options):
+    observed = Observed(world, keyspace)
+    observed.alternate(key, [b"a", b"b"], put_options, get_options)
+    assert observed.sent == ["put", "get", "put", "get"]
+
+
+@pytest.mark.parametrize("keyspace", ["default", "cp"])
+@pytest.mark.parametrize("position", range(3))
+def test_a_get_behind_a_refused_put_returns_the_earlier_value(world, key, keyspace, position):
+    observed, values = Observed(world, keyspace), [b"a", b"b", b"c"]
+    observed.client.put(key, b"old")
+    expected = [*values[:position], [b"old", *values][position], *values[position + 1 :]]
+    values[position] = bytes(20_000)
+    puts, gets = observed.alternate(key, values)
+    with pytest.raises(TooLarge):
+        puts[position].result()
+    assert [get.result().value for get in gets] == expected
+
+
+def test_no_get_reports_a_later_put_after_an_unknown_outcome(world, key):
+    observed = Observed(world, "cp")
+    observed.shell.loses_reply = lambda body: "revs" in decode_map(body)
+    world.timeline.at(world.timeline.now + 1, lambda: observed.shell.reconnect(next(iter(observed.shell._connections))))
+    _, (first, last) = observed.alternate(key, [b"a", b"b"])
+    with pytest.raises(RequestTimeout):
+        first.result()
+    assert last.result().value == b"b"
+
+
+def test_a_get_reports_that_its_put_was_degraded(key):
+    world = settled_world(3, seed=1)
+    observed = Observed(world, "default")
+    for name in ("n2", "n3"):
+        world.lose_power(name)
+    world.timeline.run(5)
+    _, (get,) = observed.alternate(key, [b"a"])
+    assert (get.result().degraded, get.result().acks, "get" in observed.sent) == (True, 1, False)
