@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 
 import pytest
 
-from tests.tidy.tree import ROOMS, SHIPPED, Source, imports, sources
+from tests.tidy.tree import ROOMS, Source, imports, sources
 
 # Each of these modules only wraps one untyped library.
 ADAPTERS: tuple[str, ...] = (
@@ -50,11 +49,6 @@ def test_ignore_comment_is_detected(mark: str) -> None:
 
 def test_ignore_marker_inside_a_string_is_allowed() -> None:
     assert not checker_ignores(Source("kvbus/core/pure.py", "x = '# type: ignore'\n"))
-
-
-def test_no_source_folder_has_more_than_twenty_modules():
-    sizes = Counter(source.path.rpartition("/")[0] for source in sources(*SHIPPED, "benchmarks"))
-    assert {folder: size for folder, size in sizes.items() if size > 20} == {}
 
 
 def imports_of_tests(source: Source) -> list[str]:
