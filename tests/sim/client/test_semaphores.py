@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from kvbus import BadRequest, ClientError, ConfigError, LockLost, LockTimeout, Unsupported
-from kvbus.client.api.lease import Lease
+from kvbus.client.api.lease import Lease, LockSettings
 
 pytestmark = [
     pytest.mark.asyncio,
@@ -53,10 +53,10 @@ async def late_commits(cluster):
         lock = client.lock("{acme}/lock", ttl_ms=SHORT_TTL_MS, timeout_ms=15_000)
         async with lock:
             tokens.append(token := lock.token)
-            if random.random() < 0.3:
+            if len(tokens) % 2:
                 # An operator frees the lock, and its holder does not notice until the next renewal.
                 await client.delete("{acme}/lock")
-            await asyncio.sleep(random.uniform(0, 1))
+            await asyncio.sleep(random.uniform(0.2, 1))
             await client.transact(lambda t: t.put(f"{{acme}}/written/{token}", str(token)), fence=lock)
 
     await run_workers(cluster, work, "shop", rounds=3)
@@ -69,11 +69,8 @@ async def test_a_semaphore_never_has_more_valid_permits_than_its_size(kvbus_clus
     assert await most_valid_permits(kvbus_cluster, 3) == 3
 
 
-async def test_the_check_finds_a_permit_that_is_taken_without_a_condition(kvbus_cluster, monkeypatch):
-    def overwrite(lease, value, _rev, deadline, cas=Lease._cas):
-        return (yield from cas(lease, value, (yield from lease._get(deadline)).rev, deadline))
-
-    monkeypatch.setattr(Lease, "_cas", overwrite)
+async def test_the_check_finds_a_semaphore_with_a_key_too_many(kvbus_cluster, monkeypatch):
+    monkeypatch.setattr(LockSettings, "lock_keys", lambda self, keys=LockSettings.lock_keys: [*keys(self), b"extra"])
     assert await most_valid_permits(kvbus_cluster, 3) > 3
 
 
