@@ -297,7 +297,7 @@ class Client(BlockingOperations):
                         return
                     raise RuntimeError("the client is closed; open a new one")
                 self._begin_change(shared_poller)
-                if shared_poller.try_lead(call):
+                if is_leader := shared_poller.try_lead(call):
                     # Process connection events since the last call first, because they affect routing.
                     self._process_ready(self._poller.poll(0))
                 for operation in operations:
@@ -305,14 +305,21 @@ class Client(BlockingOperations):
                 if new_watch is not None:
                     self._machine.watches.add(new_watch)
                 call.is_submitted = True
-                self._exchange()
-                self._is_changing = False
-                shared_poller.notify_completed()
+                if shared_poller.returning and shared_poller.postpone_sending():
+                    self._is_changing = False
+                    if is_leader:
+                        shared_poller.notify_completed()
+                else:
+                    self._end_change(shared_poller)
             while not call.is_complete():
                 if shared_poller.try_lead(call):
                     self._poll_once(shared_poller)
                 else:
                     call.wait()
+            if (shared_poller.returning or shared_poller.has_unsent) and shared_poller.must_send(call):
+                with shared_poller.lock:
+                    self._begin_change(shared_poller)
+                    self._end_change(shared_poller)
         finally:
             # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
@@ -338,13 +345,9 @@ class Client(BlockingOperations):
         ready = self._poller.poll(self._poll_timeout_seconds * 1000)
         with shared_poller.lock:
             self._begin_change(shared_poller)
-            if self._closed:
-                self._sockets.close()
-            else:
+            if not self._closed:
                 self._process_ready(ready)
-                self._exchange()
-            self._is_changing = False
-            shared_poller.notify_completed()
+            self._end_change(shared_poller)
 
     def _process_ready(self, ready: Sequence[tuple[int, int]]) -> None:
         """Process replies and events on the ready descriptors, and expire overdue operations."""
@@ -364,12 +367,18 @@ class Client(BlockingOperations):
                 if not connection.socket.closed:
                     self._sockets.read_events(connection)
 
-    def _exchange(self) -> None:
-        """Send all ready requests, and read the replies that are found meanwhile."""
-        while readable := self._sockets.transmit():
-            for connection in readable:
-                self._sockets.read_replies(connection)
-        self._poll_timeout_seconds = self._sockets.poll_timeout()
+    def _end_change(self, shared_poller: SharedPoller) -> None:
+        """Send all ready requests, read the replies that are found meanwhile, and wake the threads that are done."""
+        shared_poller.has_unsent = False
+        if self._closed:
+            self._sockets.close()
+        else:
+            while readable := self._sockets.transmit():
+                for connection in readable:
+                    self._sockets.read_replies(connection)
+            self._poll_timeout_seconds = self._sockets.poll_timeout()
+        self._is_changing = False
+        shared_poller.notify_completed()
 
     def _register(self, connection: DealerConnection) -> None:
         self._opened.append(connection)

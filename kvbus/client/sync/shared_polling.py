@@ -41,10 +41,18 @@ class Call:
         """Return the operations that have no outcome."""
         return [operation for operation in self._operations if operation.outcome is None]
 
-    def notify_if_complete(self) -> None:
-        """Wake the calling thread if all operations have an outcome. The thread is notified only once."""
+    def notify_if_complete(self, returning: set[Call]) -> None:
+        """Wake the calling thread if all operations have an outcome, and add this call to ``returning``.
+
+        The thread is notified only once.
+        """
         if not self._notified and self.is_complete():
             self._notified = True
+            # A condition may become false again, so its thread is not sure to return.
+            if self._operations:
+                returning.add(self)
+                if self.has_ended:
+                    returning.discard(self)
             self.wake()
 
     def wake(self) -> None:
@@ -77,6 +85,14 @@ class SharedPoller:
     ``lock`` guards the client's state and sockets. No thread waits for the network while it holds the lock. One of the
     waiting threads is the leader. Only the leader polls the network, and it wakes the other threads when their replies
     have arrived.
+
+    One reply often wakes several threads, which then run one after another and issue their next calls. If each sent
+    its own request, the nodes would get no batches. A thread therefore leaves its operations queued while others are
+    returning, and the last of those sends them all. The leader's next poll does so at the latest.
+
+    Attributes:
+        returning: The complete calls whose threads have been woken, but have not run yet.
+        has_unsent: Whether a thread has left its operations queued.
     """
 
     def __init__(self) -> None:
@@ -84,6 +100,8 @@ class SharedPoller:
         self._election = Lock()
         self._calls: dict[int, Call] = {}
         self._leader: Call | None = None
+        self.returning: set[Call] = set()
+        self.has_unsent = False
 
     @property
     def is_nested(self) -> bool:
@@ -98,6 +116,8 @@ class SharedPoller:
     def leave(self) -> None:
         """Unregister the current thread's call. If no leader remains, wake another thread to take over."""
         call = self._calls.pop(get_ident(), None)
+        if self.returning and call is not None:
+            self.returning.discard(call)
         with self._election:
             if self._leader is call:
                 self._leader = None
@@ -106,6 +126,17 @@ class SharedPoller:
                 if not (other.has_ended or other.is_complete()):
                     other.wake()
                     break
+
+    def postpone_sending(self) -> bool:
+        """Return whether a returning thread will send the queued operations."""
+        # The flag is set first, because that thread reads it after it has left ``returning``.
+        self.has_unsent = True
+        return bool(self.returning)
+
+    def must_send(self, call: Call) -> bool:
+        """Record that the thread of a complete call runs, and return whether it must send for the other threads."""
+        self.returning.discard(call)
+        return self.has_unsent and not self.returning
 
     def try_lead(self, call: Call) -> bool:
         """Make ``call`` the leader if there is none, and return whether it is the leader."""
@@ -125,4 +156,4 @@ class SharedPoller:
         """Wake the threads whose operations are all complete."""
         if len(self._calls) > 1:
             for call in list(self._calls.values()):
-                call.notify_if_complete()
+                call.notify_if_complete(self.returning)
