@@ -20,13 +20,14 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test test-data test-nightly test-all test-long lint docs soak mutants bench bench-storage lock clean
+.PHONY: help demo test test-data test-nightly test-live test-all test-long lint docs soak mutants bench bench-storage lock clean
 
 help:
 	@echo "make demo           run three local nodes through a node failure and a network partition"
 	@echo "make test           run the quick tests (under 3 minutes on two cores)"
 	@echo "make test-data      run the simulations, the fixed torture seeds and the live tests that guard data"
 	@echo "make test-nightly   run the remaining tests and seeds, and the slow tests"
+	@echo "make test-live      run all tests on real processes, except the slow and long ones"
 	@echo "make test-all       run test-data and test-nightly"
 	@echo "make test-long      run the tests that take minutes each"
 	@echo "make lint           check formatting, lint rules, types and import layers"
@@ -61,6 +62,9 @@ test-nightly: $(TOOLS)
 	@$(BIN)/kvbus torture --mode cp --seeds 26-40 --seconds 4
 	@$(BIN)/kvbus torture --theme swarm --seeds 11-60
 	@$(BIN)/kvbus torture --theme liveness --seeds 1-60
+
+test-live: $(TOOLS)
+	@$(PYTEST) $(PARALLEL) tests/live
 
 test-all: test-data test-nightly
 
