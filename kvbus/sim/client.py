@@ -48,6 +48,7 @@ class ClientShell:
     Attributes:
         on_request: Receives the address and the body of each request that is sent.
         loses_reply: Receives the body of each reply, and returns whether the reply is lost.
+        reply_delay_seconds: The time that each reply takes in addition to the network's delay.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class ClientShell:
         self.timeline = timeline
         self.on_request: Callable[[str, bytes], None] | None = None
         self.loses_reply: Callable[[bytes], bool] | None = None
+        self.reply_delay_seconds = 0.0
         self._network = network
         self._port = port
         self._connections: dict[str, SimConnection] = {}
@@ -95,6 +97,13 @@ class ClientShell:
 
     def deliver_reply(self, address: str, session_number: int, body: bytes) -> None:
         """Send a node's reply to this client. Drop the reply if the request's connection has been replaced."""
+        if self.reply_delay_seconds:
+            send = partial(self._send_reply, address, session_number, body)
+            self.timeline.at(self.timeline.now + self.reply_delay_seconds, send)
+        else:
+            self._send_reply(address, session_number, body)
+
+    def _send_reply(self, address: str, session_number: int, body: bytes) -> None:
         connection = self._connections.get(address)
         if connection is None or connection.session_number != session_number:
             return

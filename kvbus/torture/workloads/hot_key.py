@@ -17,8 +17,8 @@ _KEY = b"hot-key"
 _DEADLINE_MS = 4000
 _CLIENTS, _CALLS_PER_BURST = 2, 4
 _BURSTS_PER_SECOND = 2.0
-_GAP_SECONDS = 0.004
-"""The calls of a burst are about a round trip apart, so that some are issued while an earlier put is in flight."""
+_GAP_SECONDS, _REPLY_DELAY_SECONDS = 0.01, 0.04
+"""One client's replies are slow, so that the other overwrites its puts while they are still in flight."""
 
 
 class HotKey:
@@ -31,6 +31,7 @@ class HotKey:
         self._timeline, self._rng, self._end = world.timeline, rng, end
         self._params = default_params(keyspace, _DEADLINE_MS)
         self._shells = [world.open_shell(routing="topology") for _ in range(_CLIENTS)]
+        self._shells[0].reply_delay_seconds = _REPLY_DELAY_SECONDS
         self._revisions: dict[bytes, int] = {}
         self._refused: list[bytes] = []
         self._latest_rev = self._calls = 0
@@ -50,7 +51,7 @@ class HotKey:
         while self._timeline.now < self._end:
             for _ in range(_CLIENTS * _CALLS_PER_BURST):
                 self._issue(self._rng.randrange(_CLIENTS))
-                yield self._rng.uniform(0.0, _GAP_SECONDS / _CLIENTS)
+                yield self._rng.uniform(0.0, _GAP_SECONDS)
             yield self._rng.expovariate(_BURSTS_PER_SECOND)
 
     def _issue(self, client: int) -> None:

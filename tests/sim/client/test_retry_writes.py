@@ -209,8 +209,7 @@ def test_the_first_ap_write_needs_no_probe(world, key):
 def test_a_call_that_needs_most_of_its_deadline_succeeds(world, key, keyspace):
     faulty = Faulty(world, keyspace)
     faulty.client.get(key)
-    deliver = faulty._shell.deliver_reply
-    faulty._shell.deliver_reply = lambda *reply: world.timeline.at(world.timeline.now + 8, partial(deliver, *reply))
+    faulty._shell.reply_delay_seconds = 8
     faulty.client.put(key, "value")
     assert faulty.client.get(key).value == b"value"
 
