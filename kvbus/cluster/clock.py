@@ -16,7 +16,7 @@ from math import inf
 from struct import Struct
 from typing import NamedTuple
 
-from kvbus.core.diagnostics.round_trips import RoundTrips
+from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority
 from kvbus.core.tick import Effects, Tick

@@ -32,7 +32,7 @@ class EarlyFrames:
 
     def step(self, tick: Tick, out: Effects) -> Tick:
         """Return ``tick`` without the frames that must wait, and with those whose wait has ended."""
-        connected, frames = self._links.reachable() | self._links.hung, list[tuple[NodeIndex, bytes]]()
+        connected, frames = self._links.connected(), list[tuple[NodeIndex, bytes]]()
         for peer, (until, held) in list(self.held.items()):
             if connected >> peer & 1 or tick.now >= until:
                 frames += [(peer, frame) for frame in held]

@@ -10,7 +10,7 @@ down     at least ``DOWN_REPORTS`` nodes suspect it      as above, or at most on
 =======  ==============================================  ==============================================
 
 Time is measured in this node's own gossip rounds, so a node that was paused does not suspect its peers when it resumes.
-The status never affects routing and never removes a member. Routing uses :mod:`kvbus.core.links`.
+The status never affects routing and never removes a member. Routing uses :mod:`kvbus.core.health`.
 """
 
 from __future__ import annotations

@@ -34,7 +34,6 @@ from kvbus.cluster.paxos import (
 )
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.self_removal import SelfRemoval
-from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
@@ -371,7 +370,7 @@ class Membership:
             elif frame[0] == QUERY:
                 is_full = self._engine.read_only or self._reserve.is_full
                 report = local_report(self._topology.epoch, self._modes, is_full=is_full)
-                prompt = self._links.reachable() & ~self._links.marked[Impairment.SLOW]
+                prompt = self._links.without_slow(self._links.reachable())
                 report = report._replace(unreachable=self._topology.member_mask & ~prompt)
                 self._send(out, peer, report.encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
@@ -542,7 +541,7 @@ class Membership:
         peers = mask_of([peer for peer, epoch in self._peer_epochs.items() if epoch >= topology.epoch])
         # Some versions without the feature send no reports.
         exempt = mask_of([peer for peer in self._peer_epochs if not self._peer_supports(peer, RAISE_REPLICAS)])
-        peers &= ~self._links.marked[Impairment.SLOW]
+        peers = self._links.without_slow(peers)
         peers &= self._links.reachable() & (exempt | mask_of(list(self._reports)) & ~self._awaited_reports)
         has_raft_groups = self._change_requests.raft_mode(topology.state) is not None
         return [

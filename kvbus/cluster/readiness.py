@@ -156,7 +156,7 @@ class Readiness:
     def peers_without_inbound_link(self) -> NodeMask:
         """Return the peers that this node can reach but that have not connected back yet."""
         # A peer that cannot connect back cannot answer probes either, so it appears to hang.
-        connected = self._links.reachable() | self._links.hung
+        connected = self._links.connected()
         return 0 if self.is_address_confirmed else self._others() & connected & ~self._inbound_peers
 
     def has_current_topology(self) -> bool:

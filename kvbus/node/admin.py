@@ -14,9 +14,9 @@ from kvbus.cluster.change_requests import TOPOLOGY_OPERATIONS
 from kvbus.cluster.clock import ClusterClock
 from kvbus.cluster.gossip import Gossip
 from kvbus.cluster.membership import Membership
-from kvbus.cluster.peer_outages import PeerOutages
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.faults import link_rules
+from kvbus.core.health.peer_outages import PeerOutages
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
@@ -271,7 +271,7 @@ class AdminRequests:
             node.info.node_ids(),
             node.info.client_domain,
         )
-        if hung := node.links.hung & topology.member_mask:
+        if hung := node.links.report(topology.member_mask).hung:
             reply["hung"] = topology.names(hung)
         reply |= {name: topology.names(mask) for name, mask in node.outages.conditions(tick.now).items() if mask}
         raft_keyspaces = [name for name, ks in node.keyspaces.items() if node.capabilities[ks.mode].uses_raft_groups]

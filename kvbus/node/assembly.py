@@ -16,12 +16,12 @@ from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Digest, Gossip
 from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
-from kvbus.cluster.peer_outages import STOPPING
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.config.loader import NodeConfig
 from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
+from kvbus.core.health.peer_outages import STOPPING
 from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics

@@ -5,7 +5,7 @@ Source: PROTOCOL.md, "Avoiding faulty nodes".
 
 from __future__ import annotations
 
-from kvbus.core.links import Impairment, Links
+from kvbus.core.health.peers import HealthReport, PeerHealth
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -13,16 +13,15 @@ from kvbus.errors import BadRequest
 from kvbus.wire import request_fields
 
 _MAX_VERSION = (1 << 53) - 1
-_LISTS = ("unreachable", "hung", "slow", "probation")
 
 
 class LinkReports:
     """Holds one request for each connection until the node's links differ from those that the client knows."""
 
-    def __init__(self, topology: Topology, links: Links) -> None:
+    def __init__(self, topology: Topology, links: PeerHealth) -> None:
         self._topology, self._links = topology, links
         self._waiters: dict[bytes, Call] = {}
-        # The masks of the members in each of the ``_LISTS``, and the number of former members.
+        # The fields of a ``HealthReport``, and the number of former members.
         self._state: tuple[int, ...] = (0, 0, 0, 0, 0)
         self._changes = 0
 
@@ -49,9 +48,7 @@ class LinkReports:
     def _report_changes(self, out: Effects) -> None:
         members = self._topology.member_mask
         removals = len(self._topology.members) - members.bit_count()
-        links, up = self._links, self._links.reachable()
-        masks = ~up, links.hung, up & links.marked[Impairment.SLOW], links.on_probation
-        state = (*(members & mask for mask in masks), removals)
+        state = (*self._links.report(members), removals)
         if state != self._state:
             self._state = state
             self._changes += 1
@@ -63,6 +60,6 @@ class LinkReports:
 
     def _reply(self, call: Call, out: Effects) -> None:
         *masks, removals = self._state
-        lists = dict(zip(_LISTS, map(self._topology.names, masks), strict=True))
+        lists = dict(zip(HealthReport._fields, map(self._topology.names, masks), strict=True))
         call.fields = {"version": self._version(), "removals": removals, **lists}
         out.reply(call)

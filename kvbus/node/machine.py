@@ -29,13 +29,13 @@ from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ROUNDING_MS, ClusterClock
 from kvbus.cluster.early_frames import EarlyFrames
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Gossip
-from kvbus.cluster.hang_detector import HangDetector
 from kvbus.cluster.membership import TOPOLOGY_FRAME_KINDS, Membership
-from kvbus.cluster.peer_outages import STOPPING, PeerOutages
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, Capabilities
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
+from kvbus.core.health.hang_detector import HangDetector
+from kvbus.core.health.peer_outages import STOPPING, PeerOutages
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects, Tick, TickSource
@@ -204,7 +204,7 @@ class Node:
                 previous_sender = peer
                 self.links.record_frame(peer, now)
                 # A former member's frames are dropped. A hung peer's frames restore its link, in the control stage.
-                if not (self.topology.member_mask & ~self.links.hung) >> peer & 1:
+                if not self.topology.member_mask >> peer & 1 or self.links.is_hung(peer):
                     tick, has_unexpected_sender = self._without_former_members(tick), True
             if frame[:1] in self._node_frame_kinds:
                 has_cluster_input = True
@@ -258,7 +258,7 @@ class Node:
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
-        before = links.marked.copy(), links.on_probation
+        before = links.judgements()
         tick = self._step_due_components(tick, has_cluster_input, out)
         if (detector := self._hang_detector) is None:
             self.outages.step(tick, failing=0, late=0)
@@ -268,7 +268,7 @@ class Node:
             self.outages.announce_stop(out)
             tick = tick.replace(is_stopping=True)
         self._wait_queue.expire(now, out)
-        links_changed = tick.links or (links.marked, links.on_probation) != before
+        links_changed = tick.links or links.judgements() != before
         if tick.node_requests or tick.disconnected or tick.is_stopping or links_changed or tick.topology_changed:
             tick = self._admin_requests.handle(tick, out)
         if is_switching := self._switch_gate.is_active:

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from kvbus.consensus.leader import LeaderState
-from kvbus.core.probation import Probation
+from kvbus.core.health.probation import Probation
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
 from tests.scripts.runner import FOLDER, SCRIPTS, run
 from tests.tidy.tree import CHECKOUT

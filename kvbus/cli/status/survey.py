@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 
 from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens
 from kvbus.cluster.clock import TOLERANCE_MS
-from kvbus.core.probation import culprits
+from kvbus.core.health.probation import culprits
 from kvbus.errors import ClientError, Unsupported
 
 REPAIRED_KEYS = "ap_repaired_keys_total"

@@ -22,9 +22,9 @@ from math import inf
 
 from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
-from kvbus.core.diagnostics.round_trips import RoundTrips
+from kvbus.core.health.probation import culprits
+from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.operations import AWAIT_LINKS
-from kvbus.core.probation import culprits
 from kvbus.wire.cbor import dumps
 
 PROBE_ID, AWAIT_LINKS_ID, LAG_ID = b"probe", b"links", b"lag"

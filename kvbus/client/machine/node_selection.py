@@ -8,7 +8,7 @@ from enum import Enum, IntFlag, auto
 from math import inf
 from typing import NamedTuple
 
-from kvbus.core.probation import Probation, capped
+from kvbus.core.health.probation import Probation, capped
 
 
 class LinkState(Enum):

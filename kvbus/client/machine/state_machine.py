@@ -60,7 +60,7 @@ from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.authorization import WITHDRAWN
-from kvbus.core.diagnostics.round_trips import LAG_SECONDS
+from kvbus.core.health.signals import LAG_SECONDS
 from kvbus.core.operations import AWAIT_LINKS, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import (

@@ -1,1 +1,1 @@
-"""The records that reveal slow requests, slow nodes and hot keys."""
+"""The records that reveal slow requests and hot keys."""

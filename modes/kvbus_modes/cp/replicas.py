@@ -19,7 +19,6 @@ from kvbus.consensus.leader import Timing
 from kvbus.consensus.log import GroupLog
 from kvbus.consensus.messages import AppendEntries, AppendResponse, CommittedEntry, Output, TimeoutNow
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Impairment
 from kvbus.core.pacing import WorkKind
 from kvbus.core.tick import Effects, Tick, next_period
 from kvbus.core.types import Lsn, NodeIndex
@@ -176,11 +175,7 @@ class Replicas:
 
     def _rank_as_leader(self, member: NodeIndex) -> int:
         """Return the impairments for which this node would depose ``member``. A full node is the worse leader."""
-        links, worst = self._links, Impairment.SLOW | Impairment.PROBATION
-        if not (links.unreliable() | links.narrow) >> member & 1 or self.full_disks.reserve.is_full:
-            return 0
-        # If all links are narrow, only those of the leader are saturated, and its successor would be just as slow.
-        return worst if links.narrow >> member & 1 else links.rank(member, self._polled_at) & worst
+        return 0 if self.full_disks.reserve.is_full else self._links.reasons_to_depose(member, self._polled_at)
 
     def _open_log(self, group_id: int, move_epoch: int = 0) -> GroupLog:
         return GroupLog(self._log, group_id, self._incarnation, move_epoch, self._context.reserved_votes)
@@ -368,7 +363,7 @@ class Replicas:
         topology = self._topology
         if epoch != topology.epoch and not topology.state.least <= epoch < topology.epoch:
             return
-        if flags & frames.DISK_FULL or self._links.marked[Impairment.FULL]:
+        if flags & frames.DISK_FULL or self._links.has_full_peer():
             self.full_disks.record_flag(peer, is_full=bool(flags & frames.DISK_FULL))
         if kind != frames.RAFT:
             self._handle_heartbeats(peer, head, payload, now)
@@ -489,7 +484,7 @@ class Replicas:
         """
         request = read_transfer_request(payload)
         # A move can wait, so it does not hand the group to a slow owner.
-        slow = self._links.marked[Impairment.SLOW]
+        slow = self._links.slow_peers()
         transfer_leadership = partial(self.leader_transfer.transfer_away, now=now, output=self.output, excluded=slow)
         self.rebalancer.source.handle_request(peer, group_id, request, transfer_leadership, now, out)
         self.schedule_transfers()

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvbus.config.data_centres import Sites
+from kvbus.core.health.signals import PROBATION_SECONDS
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.probation import FIRST_SECONDS
 from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, NoQuorum
 from kvbus.sim.client import SimClient
@@ -223,7 +223,7 @@ def test_leaders_return_to_their_data_centre_when_one_of_its_nodes_is_back() -> 
         topology = world.processes[name].node.topology
         topology.leader_dc = "west"
         topology.update(topology.state)
-    world.timeline.run(FIRST_SECONDS + 15.0)
+    world.timeline.run(PROBATION_SECONDS + 15.0)
     assert {world.name_of(leader) for leader in world.processes["n1"].node.modes["cp"].leaders().values()} == {"n4"}
 
 

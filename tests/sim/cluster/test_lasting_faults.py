@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvbus.config.data_centres import Sites
+from kvbus.core.health.signals import PROBATION_SECONDS, Impairment
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Impairment
-from kvbus.core.probation import FIRST_SECONDS
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
 from tests.machine_steps import get, put
@@ -79,7 +78,7 @@ def test_idle_clients_leave_a_faulty_node_and_return_when_it_has_recovered(mode,
         world.timeline.run(seconds)
         assert not failures(world, shells, put)
     world.resume("n3") if fault == "hung" else world.heal()
-    world.timeline.run(FIRST_SECONDS + 4)
+    world.timeline.run(PROBATION_SECONDS + 4)
     assert not any(avoided_nodes(world, shell) for shell in shells)
 
 
@@ -163,7 +162,7 @@ def test_clients_leave_a_node_whose_links_are_all_slow():
     world.timeline.run(6)
     assert not failures(world, shells, put)
     world.heal()
-    world.timeline.run(FIRST_SECONDS + 5)
+    world.timeline.run(PROBATION_SECONDS + 5)
     assert not any(avoided_nodes(world, shell) for shell in shells)
 
 
@@ -316,7 +315,7 @@ def test_probation_lasts_while_a_member_occasionally_responds_late():
         world.timeline.run(5)
         assert node.links.marked[Impairment.PROBATION]
     assert not node.outages.conditions(world.timeline.now)["flapping"]
-    world.timeline.run(FIRST_SECONDS)
+    world.timeline.run(PROBATION_SECONDS)
     assert not node.links.marked[Impairment.PROBATION]
 
 

@@ -8,8 +8,8 @@ from functools import cache
 import pytest
 
 from kvbus.config.data_centres import Sites
+from kvbus.core.health.signals import Impairment
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Impairment
 from kvbus_modes.ap import frames as ap
 from kvbus_modes.cp import frames as cp
 from tests.sim.worlds import settled_world

@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvbus.core.health.signals import PROBATION_SECONDS
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.probation import FIRST_SECONDS
 from kvbus.sim.world import World
 from tests.sim.membership import KEYS
 from tests.sim.node_requests import order
@@ -88,7 +88,7 @@ def test_member_that_reaches_all_others_leads_while_a_link_is_broken():
     world.timeline.run(70)
     assert (world.name_of(group.leader), group.log.term) == (bridge, term)
     world.heal()
-    wait_for(world, lambda: group.leader == world.topology.index[first], FIRST_SECONDS + 12)
+    wait_for(world, lambda: group.leader == world.topology.index[first], PROBATION_SECONDS + 12)
 
 
 def test_crash_and_return_of_a_follower_change_no_leader():

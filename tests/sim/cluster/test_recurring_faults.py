@@ -3,9 +3,8 @@
 import pytest
 
 from kvbus.cli.status.findings import findings, member_state, restart_warnings
+from kvbus.core.health.signals import PROBATION_SECONDS, Impairment
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Impairment
-from kvbus.core.probation import FIRST_SECONDS
 from kvbus.sim.network import BadLine
 from tests.machine_steps import put
 from tests.sim.surveys import led_by, survey_of
@@ -50,7 +49,7 @@ def test_flapping_member_is_named_and_avoided_until_it_has_worked_for_a_while(fa
     assert states(world) == ["flapping", "up", "up"]
     assert [each.name for each in findings(survey_of(world)) if each.about == "member"] == ["n1"]
     assert (led_by(world, "n1"), clients_of_n1(world)) == (0, 0)
-    world.timeline.run(4 * FIRST_SECONDS - 10)
+    world.timeline.run(4 * PROBATION_SECONDS - 10)
     assert states(world) == ["up"] * 3
     assert (led_by(world, "n1"), clients_of_n1(world)) == (share, 9)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.core.probation import Probation, culprits
+from kvbus.core.health.probation import Probation, culprits
 
 
 def outage(probation, at, seconds=3.0):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.core.diagnostics.round_trips import RoundTrips
+from kvbus.core.health.round_trips import RoundTrips
 
 # The round trips in the order of their measurement. The first letter of a name is the data centre.
 CASES = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.core.links import Impairment
+from kvbus.core.health.signals import Impairment
 from kvbus_modes.cp.raft.wanted_leader import Choice, Owner, Reach, wanted_leader
 
 GOOD, BAD, BROKEN = Reach.GOOD, Reach.BAD_LINK, Reach.BROKEN_LINK

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvbus.cluster.peer_outages import STOPPING
-from kvbus.core.links import Impairment
+from kvbus.core.health.peer_outages import STOPPING
+from kvbus.core.health.signals import Impairment
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick

@@ -88,7 +88,7 @@ class Forwarder:
         self._deadline_timer.wake_by(batch.deadline)
         head = pack_head(FORWARD, space=batch.space, batch=batch_id, epoch=batch.epoch)
         out.send_peer(batch.peer, head + _request_body(batch.columns))
-        self._links.sent(batch.peer, now)
+        self._links.expect_response(batch.peer, now)
 
     def on_response(self, node: NodeIndex, batch_id: BatchId, body: bytes, now: float, out: Effects) -> None:
         """Relay the coordinator's reply.

@@ -324,7 +324,7 @@ class ReadCoordinator:
                 flags, body = COMPARE, body + batch.digest
             head = pack_head(READ, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
             out.send_peer(node, head + body)
-            self._links.sent(node, now)
+            self._links.expect_response(node, now)
             # If the local replica is waiting for an fsync, use its hedging delay, which is shorter than a peer's.
             self._schedule_hedge(batch, node if batch.unsynced is None else self._me, now)
         elif not self._read_local(batch, wall_ms, out):

@@ -290,7 +290,7 @@ class ScanCoordinator:
                 end, flags = end[:ENGINE_HEAD_BYTES], flags | SHORT_END
             head = pack_head(SCAN, space=batch.keyspace.space, batch=batch.id, epoch=batch.replicas.epoch, flags=flags)
             out.send_peer(node, head + scan_payload(batch.start, end, request.prefix, limit))
-            self._links.sent(node, now)
+            self._links.expect_response(node, now)
             return
         if self._ownership.is_any_fenced(partitions_of(batch.start, batch.end), batch.replicas.epoch):
             batch.mark_lost(node)

@@ -16,7 +16,6 @@ from math import ceil
 from typing import Final
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.links import Impairment
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.request import RequestColumns
@@ -292,7 +291,8 @@ class WriteCoordinator:
         for node in replicas.nodes:
             if peers >> node & 1:
                 out.send_peer(node, relayed if relays and relays >> node & 1 else frame)
-                links.sent_write(node, now, len(frame), batch.id)
+                links.wrote(node, len(frame), batch.id)
+                links.expect_write_ack(node, now)
 
     def on_ack(
         self,
@@ -425,7 +425,7 @@ class WriteCoordinator:
         if not (self._contested_keys.keys or self._replica.unreconciled_peers):
             return 0
         is_contested = self._contested_keys.contains_any(batch.versions.located.engine_keys)
-        peers = batch.awaited & ~(self._my_bit | self._links.marked[Impairment.SLOW])
+        peers = self._links.without_slow(batch.awaited & ~self._my_bit)
         possibly_newer = peers if is_contested else peers & self._replica.unreconciled_peers
         return possibly_newer if possibly_newer and None in batch.columns.contexts else 0
 

@@ -256,7 +256,7 @@ class CorruptionRepairer:
         frame = head + pack_column(repair.round_keys())
         for node in repair.others.nodes:
             out.send_peer(node, frame)
-            self._links.sent(node, now)
+            self._links.expect_response(node, now)
         return True
 
     def _store(self, repair: Repair, now: float, out: Effects) -> None:

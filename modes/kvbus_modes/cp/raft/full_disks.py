@@ -13,8 +13,8 @@ from contextlib import suppress
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import MAX_BACKOFF_SECONDS
 from kvbus.consensus.messages import AppendEntries
+from kvbus.core.health.signals import Impairment
 from kvbus.core.keyspace import space_of_key
-from kvbus.core.links import Impairment
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex, NodeMask
@@ -67,7 +67,6 @@ class FullDisks:
     def __init__(self, context: ModeContext) -> None:
         self._context = context
         self.reserve = reserve_of(context.engine)
-        self._marked = context.links.marked
         # The time since which each full follower has been behind, by its group, its node and its match index.
         self._stuck_since: dict[tuple[int, int, int], float] = {}
         # The time of the refusal in each group whose latest entries did not fit.
@@ -77,14 +76,14 @@ class FullDisks:
 
     def record_flag(self, peer: NodeIndex, *, is_full: bool) -> None:
         """Record whether a peer's Raft frame has reported a full disk."""
-        self._context.links.mark(Impairment.FULL, self._marked[Impairment.FULL] & ~(1 << peer) | is_full << peer)
+        self._context.links.mark_peer(Impairment.FULL, peer, is_impaired=is_full)
 
     def trim_for_stuck_followers(self, groups: Mapping[int, Group], now: float) -> None:
         """Trim the logs that a full follower cannot replay, so that it receives a snapshot instead.
 
         In the log, the deletes that would free its space come after the values for which it has no room.
         """
-        full = self._marked[Impairment.FULL] & self._context.links.reachable()
+        full = self._context.links.full_among(self._context.links.reachable())
         if not (full or self._stuck_since):
             return
         stuck = [
@@ -159,5 +158,5 @@ class FullDisks:
         return f"the disk is full on {', '.join(full)}" if full else ""
 
     def _full_voters(self, group_id: int) -> NodeMask:
-        full = self._marked[Impairment.FULL] | self.reserve.is_full << self._context.me
-        return full & mask_of(self._context.topology.raft_voters[group_id]) & self._context.links.reachable()
+        voters = mask_of(self._context.topology.raft_voters[group_id]) & self._context.links.reachable()
+        return self._context.links.full_among(voters) | voters & self.reserve.is_full << self._context.me

@@ -7,7 +7,8 @@ from math import inf
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.messages import Output
-from kvbus.core.links import Impairment, Links, Need
+from kvbus.core.health.signals import Impairment, Need
+from kvbus.core.links import Links
 from kvbus.core.quorum import mask_of
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import RACK_LEADERS
@@ -30,8 +31,8 @@ _REPEAT_RETURN_SECONDS = 60.0
 def reach_flags(topology: Topology, links: Links) -> int:
     """Return the flags of HEARTBEAT_ANSWERS that report how well this node reaches the members."""
     flags = REACHES_SOME if topology.member_mask & ~links.reachable() else REACHES_ALL
-    if avoided := links.unreliable():
-        flags |= AVOIDS_SOME if avoided & ~links.crashed else AVOIDS_SOME | AVOIDS_ONLY_CRASHED
+    if links.unreliable():
+        flags |= AVOIDS_SOME if links.badly_linked() else AVOIDS_SOME | AVOIDS_ONLY_CRASHED
     return flags
 
 
@@ -112,7 +113,7 @@ class LeaderTransfer:
         """Gather the facts about a group, and return its wanted leader."""
         topology, links, reachable = self._topology, self._links, self._links.reachable()
         nodes = topology.raft_owners[group_id]
-        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable() & ~links.crashed)
+        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.badly_linked())
         is_first = nodes[0] == topology.earlier_raft_owners[group_id][0] == self._me
         if is_first and not (bad_voters or topology.leader_dc):
             # This is the usual case, which needs no further facts.

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvbus.core.links import Impairment
+from kvbus.core.health.signals import Impairment
 from kvbus.core.types import NodeIndex
 
 

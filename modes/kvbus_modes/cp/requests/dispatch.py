@@ -24,7 +24,7 @@ from typing import cast
 
 from kvbus.consensus.group import Group, Role
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
-from kvbus.core.links import Impairment, Links
+from kvbus.core.links import Links
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
@@ -347,7 +347,7 @@ class Dispatcher:
         Fail a request if it has timed out, or its group has been leaderless for too long.
         """
         self._note_late_replicas(now)
-        if self._links.marked[Impairment.SLOW]:
+        if self._links.slow_peers():
             self._leave_deposed_leaders(now, out)
         queued = {request.request_id for requests in self._writes.values() for request in requests}
         for request in list(self.in_flight.values()):
@@ -373,7 +373,7 @@ class Dispatcher:
                 or request.request_id not in self.in_flight
             ):
                 continue
-            if self._links.marked[Impairment.SLOW] >> peer & 1 and group.leader not in (None, peer):
+            if self._links.is_slow(peer) and group.leader not in (None, peer):
                 del self._forwarded[batch]
                 self._links.cancel_request(peer)
                 self._dispatch(request, now, out)
@@ -450,9 +450,7 @@ class Dispatcher:
         for group_id, queued in writes.items():
             group = self._replicas.groups[group_id]
             requests = [request for request in queued if request.request_id in self.in_flight]
-            if (self._links.marked[Impairment.FULL] or self._full_disks.reserve.is_low) and group.accepts_proposals(
-                now
-            ):
+            if (self._links.has_full_peer() or self._full_disks.reserve.is_low) and group.accepts_proposals(now):
                 requests = self._reject_for_space(group_id, requests, now, out)
             if not group.accepts_proposals(now):
                 # This node has stopped accepting proposals since the writes arrived.
@@ -596,7 +594,7 @@ class Dispatcher:
         kind, payload = pack_forward(request.group_request, remaining_ms, may_relay)
         head = pack_head(kind, space=0, batch=batch, epoch=self._topology.epoch, flags=frames.SHORT)
         out.send_peer(peer, head + payload)
-        self._links.sent(peer, now)
+        self._links.expect_response(peer, now)
 
     def _is_leaderless(self, group_id: int, now: float) -> bool:
         return now - self._replicas.groups[group_id].leader_active_at(now) >= LEADERLESS_SECONDS

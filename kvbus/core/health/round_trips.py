@@ -10,10 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Generic, TypeVar
 
-LAG_SECONDS = 0.1
-"""A shorter delay never counts, because an uneven load or a busy machine causes such delays."""
-_LAG_FACTOR = 3
-"""A node must also exceed this multiple of the delay that the others have at present."""
+from kvbus.core.health.signals import LAG_FACTOR, LAG_SECONDS
 
 _Node = TypeVar("_Node")
 
@@ -53,4 +50,4 @@ class RoundTrips(Generic[_Node]):
             usual_delay = distance / 2 + min(
                 (each - self._shortest[other] for other, each in others.items()), default=inf
             )
-        return seconds > distance + LAG_SECONDS + _LAG_FACTOR * usual_delay
+        return seconds > distance + LAG_SECONDS + LAG_FACTOR * usual_delay

@@ -12,30 +12,40 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import inf
+from typing import Protocol
 
-from kvbus.cluster.clock import ClusterClock
-from kvbus.core.links import Impairment, Links
+from kvbus.core.health.peers import PeerHealth
+from kvbus.core.health.round_trips import RoundTrips
+from kvbus.core.health.signals import (
+    HUNG_SECONDS,
+    LATE_PROBES,
+    NARROW_SECONDS,
+    RECENT_CHECKS,
+    SLOW_SECONDS,
+    UNANSWERED_PROBES,
+    Impairment,
+)
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex, NodeMask
 
 _CHECK_SECONDS = 0.5
-_TIMEOUT_SECONDS = 1.75
-"""How long a probe may remain unanswered."""
 _MAX_GAP_SECONDS = 1.0
 """The time between two checks counts only up to this limit, because this node may have been blocked itself."""
 _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
-_UNANSWERED_PROBES, _LATE_PROBES = 3, 4
-"""A peer is slow if its probe was unanswered, or late, at this many recent checks. Late also includes a lag."""
-_RECENT_CHECKS = 8
-_SLOW_SECONDS = 3.0
-"""A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
-_NARROW_SECONDS = 40.0
-"""A link that was slow while it was congested counts as narrow for this long, because new data would fill it again."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
 """A peer that has recovered from a short pause is allowed that much more time for a while, so a link does not flap."""
+
+
+class Prober(Protocol):
+    """The sender of the probes, which are the queries of :class:`kvbus.cluster.clock.ClusterClock`."""
+
+    unanswered: dict[NodeIndex, float]
+    round_trips: RoundTrips[NodeIndex]
+
+    def query(self, peer: NodeIndex, now: float, out: Effects) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -56,7 +66,7 @@ class _Peer:
 
 
 class HangDetector:
-    """Maintains ``Links.hung``, ``Links.narrow`` and the impairment ``SLOW``. The probes are queries of ``clock``.
+    """Maintains the signals hung, slow and narrow.
 
     Attributes:
         check_at: The time of the next check. Healthy links need no timer, because an idle node steps for gossip.
@@ -66,9 +76,9 @@ class HangDetector:
         late: The peers that left a probe unanswered from one check to the latest, with the same exception.
     """
 
-    def __init__(self, topology: Topology, links: Links, clock: ClusterClock) -> None:
-        self._topology, self._links, self._probe = topology, links, clock.query
-        self._unanswered, self._round_trips = clock.unanswered, clock.round_trips
+    def __init__(self, topology: Topology, links: PeerHealth, prober: Prober) -> None:
+        self._topology, self._links, self._probe = topology, links, prober.query
+        self._unanswered, self._round_trips = prober.unanswered, prober.round_trips
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = self._wake_at = 0.0
         self.has_suspects = False
@@ -86,7 +96,7 @@ class HangDetector:
                 self._peers.pop(peer, None)
         events: list[tuple[NodeIndex, bool]] = []
         if links.hung:
-            events += [(peer, True) for peer in dict(tick.frames) if links.hung >> peer & 1]
+            events += [(peer, True) for peer in dict(tick.frames) if links.is_hung(peer)]
         if now >= self.check_at:
             events += [(peer, False) for peer in self._check(now, out)]
         for peer, is_up in events:
@@ -114,13 +124,13 @@ class HangDetector:
         for peer, state in self._peers.items():
             is_unanswered = self._unanswered.get(peer, inf) <= previous
             is_late = is_unanswered or self._round_trips.lags(peer)
-            state.late_checks = (state.late_checks << 1 | is_late) % (1 << _RECENT_CHECKS)
-            state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << _RECENT_CHECKS)
-            keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= _UNANSWERED_PROBES
-            if keeps_missing or (is_late and state.late_checks.bit_count() >= _LATE_PROBES):
-                state.slow_until = now + _SLOW_SECONDS
+            state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
+            state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
+            keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= UNANSWERED_PROBES
+            if keeps_missing or (is_late and state.late_checks.bit_count() >= LATE_PROBES):
+                state.slow_until = now + SLOW_SECONDS
                 if peer in links.delays:
-                    state.narrow_until = now + _NARROW_SECONDS
+                    state.narrow_until = now + NARROW_SECONDS
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= is_unanswered << peer
@@ -133,9 +143,9 @@ class HangDetector:
             if state.waited_seconds is not None:
                 state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
                 self._probe(peer, now, out)
-                timeout_seconds = _TIMEOUT_SECONDS + links.delays.get(peer, 0.0)
+                timeout_seconds = HUNG_SECONDS + links.delays.get(peer, 0.0)
                 self.failing |= (state.waited_seconds >= timeout_seconds) << peer
-                if state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.hung >> peer & 1:
+                if state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.is_hung(peer):
                     timed_out.append(peer)
             elif is_due and self._probe(peer, now, out):
                 state.waited_seconds, state.probed_at = 0.0, now

@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from math import inf
 
-from kvbus.core.links import Impairment, Links
-from kvbus.core.probation import Probation, capped
+from kvbus.core.health.peers import PeerHealth
+from kvbus.core.health.probation import Probation, capped
+from kvbus.core.health.signals import Impairment
 from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
@@ -19,7 +20,7 @@ STOPPING = b"\x3b"
 
 
 class PeerOutages:
-    """Maintains the impairments ``PROBATION`` and ``STOPPING``, and announces this node's own stop.
+    """Maintains the signals probation, crashed and stopping, and announces this node's own stop.
 
     Args:
         peer_supports: A function that returns whether a peer has announced a feature.
@@ -29,7 +30,7 @@ class PeerOutages:
     def __init__(
         self,
         topology: Topology,
-        links: Links,
+        links: PeerHealth,
         peer_supports: Callable[[NodeIndex, str], bool],
         incarnation_of: Callable[[NodeIndex], int],
     ) -> None:
@@ -47,7 +48,7 @@ class PeerOutages:
 
     def record_notice(self, peer: NodeIndex) -> None:
         """Record that ``peer`` has announced its stop."""
-        self._links.mark(Impairment.STOPPING, self._links.marked[Impairment.STOPPING] | 1 << peer)
+        self._links.mark_peer(Impairment.STOPPING, peer, is_impaired=True)
 
     def record_directory(self, peer: NodeIndex, node_id: str) -> None:
         """Record the data directory with which ``peer`` has connected. A replacement inherits only the last outage."""

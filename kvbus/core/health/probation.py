@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import TypeVar
 
-FIRST_SECONDS = 40.0
-"""The length of the first probation, which outlasts the pause between outages that are half a minute apart."""
+from kvbus.core.health.signals import PROBATION_SECONDS
+
 _MAX_FAILURES, _MAX_FACTOR = 4, 6
 """Each further failure doubles the probation, up to four minutes."""
 _FORGET_SECONDS = 300.0
@@ -47,12 +47,12 @@ class Probation:
     def record_recovery(self, now: float) -> None:
         """Record that the member works."""
         if self.until == inf:
-            self.until = now + FIRST_SECONDS * min(2 ** (self.failures - 1), _MAX_FACTOR)
+            self.until = now + PROBATION_SECONDS * min(2 ** (self.failures - 1), _MAX_FACTOR)
 
     def record_delay(self, now: float) -> None:
         """Record a late response. It is no failure, but it prolongs a probation, because the fault may continue."""
         if now < self.until:
-            self.until, self.failed_at = max(self.until, now + FIRST_SECONDS), now
+            self.until, self.failed_at = max(self.until, now + PROBATION_SECONDS), now
 
     def is_repeated(self, now: float) -> bool:
         """Return whether the member is on probation after so many outages that an operator should know."""
