@@ -133,8 +133,8 @@ class AdminRequests:
         backups: BackupHandler,
         direct_gets: DirectGetHandler,
         switches: SwitchHandler,
-        membership: Membership | None,
-        watches: WatchHandler | None,
+        membership: Membership,
+        watches: WatchHandler,
         watch_relay: WatchRelay | None,
         serves_digests: bool,
     ) -> None:
@@ -299,10 +299,8 @@ class AdminRequests:
             if self._watch_relay is None:
                 raise Unsupported("a mode uses the frame kinds of the watch relay; change that mode's frame_kinds")
             self._watch_relay.forward(request, tick.now, out)
-        elif self._watches is not None:
-            self._scans += self._watches.handle(request, self._node.mode_lacks_data, tick.now, out)
         else:
-            return {}
+            self._scans += self._watches.handle(request, self._node.mode_lacks_data, tick.now, out)
         return None
 
     def _flush(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply:
@@ -358,8 +356,6 @@ class AdminRequests:
         return {"pending": any(pending)}
 
     def _change_topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
-        if self._membership is None:
-            return {}
         self._membership.request_change(request.call, request.fields, tick.now)
         out.wake(tick.now)
         return None

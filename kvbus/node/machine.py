@@ -22,7 +22,7 @@ verifies this with :meth:`Node.check_skipped_stages`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ROUNDING_MS, ClusterClock
@@ -76,22 +76,25 @@ class ModeTable:
     modes: Mapping[str, Mode]
     frame_modes: Mapping[int, str]
     operations: Mapping[str, Mapping[str, frozenset[str]]]
-    capabilities: Mapping[str, Capabilities] = field(default_factory=lambda: BUILT_IN)
-    open_keyspace: Callable[[Keyspace], Mapping[str, float]] | None = None
-    drop_keyspace: Callable[[DroppedKeyspace], Mapping[str, float]] | None = None
-    open_target: Callable[[Keyspace], Mapping[str, float]] | None = None
-    served_keyspaces: Mapping[str, ServedKeyspace] = field(default_factory=dict[str, ServedKeyspace])
+    capabilities: Mapping[str, Capabilities]
+    open_keyspace: Callable[[Keyspace], Mapping[str, float]]
+    drop_keyspace: Callable[[DroppedKeyspace], Mapping[str, float]]
+    open_target: Callable[[Keyspace], Mapping[str, float]]
+    served_keyspaces: Mapping[str, ServedKeyspace]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ClusterProtocols:
-    """The components that track the other members: their health, topology, handshakes, features and clocks."""
+    """The components that track the other members: their health, topology, handshakes, features and clocks.
+
+    ``clock`` is None if a mode uses its frame kinds.
+    """
 
     gossip: Gossip
-    membership: Membership | None = None
-    readiness: Readiness | None = None
-    feature_gate: FeatureGate | None = None
-    clock: ClusterClock | None = None
+    membership: Membership
+    readiness: Readiness
+    feature_gate: FeatureGate
+    clock: ClusterClock | None
 
 
 class Node:
@@ -100,7 +103,7 @@ class Node:
     Args:
         context: The topology, keyspaces, links, engine, limits and metrics, which the node shares with its modes.
         wait_queue: The operations that wait for an earlier operation on the same key.
-        watch_relay: The relay of watch requests between this node and other members.
+        watch_relay: The relay of watch requests between members, or None if a mode uses its frame kinds.
         serves_digests: Whether clients may use ``admin.digests``, which reads all local replicas.
 
     Attributes:
@@ -115,10 +118,10 @@ class Node:
         context: ModeContext,
         mode_table: ModeTable,
         protocols: ClusterProtocols,
-        wait_queue: PerKeyWaitQueue | None = None,
-        watches: WatchHandler | None = None,
-        watch_relay: WatchRelay | None = None,
-        serves_digests: bool = False,
+        wait_queue: PerKeyWaitQueue,
+        watches: WatchHandler,
+        watch_relay: WatchRelay | None,
+        serves_digests: bool,
     ) -> None:
         self.info = info
         self.topology = context.topology
@@ -139,8 +142,8 @@ class Node:
         self.stopping = False
         self._membership = protocols.membership
         self._feature_gate = protocols.feature_gate
-        self._readiness = protocols.readiness or Readiness(self.topology, self.links)
-        self._wait_queue = wait_queue or PerKeyWaitQueue(0, self.metrics)
+        self._readiness = protocols.readiness
+        self._wait_queue = wait_queue
         self._watches = watches
         self._watch_relay = watch_relay
         self._backups = BackupHandler(context, self.modes, self.capabilities)
@@ -278,7 +281,7 @@ class Node:
         self._is_in_transition = self._admission.is_starting or is_switching
         self._control_at = min(
             inf if clock is None else clock.poll_at,
-            inf if membership is None else membership.poll_at,
+            membership.poll_at,
             inf if self._hang_detector is None else self._hang_detector.check_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
         )
@@ -294,8 +297,8 @@ class Node:
         else:
             if clock is not None and now >= clock.poll_at:
                 tick = self._step_clock(clock, tick, out)
-            if membership is not None and now >= membership.poll_at:
-                tick = self._step_membership(membership, tick, out)
+            if now >= membership.poll_at:
+                tick = self._step_membership(tick, out)
         if self.topology.dropped_spaces and (tick.topology_changed or now >= self._keyspace_cleaner.check_at):
             self._keyspace_cleaner.step(tick, out)
         if now >= links.next_silence:
@@ -310,8 +313,7 @@ class Node:
         watches, relay, readiness = self._watches, self._watch_relay, self._readiness
         if self._switch_gate.is_active:
             self._switches.step(tick, out)
-        if watches is not None:
-            watches.step(tick, self.stopping or self.links.rejected_reason != "", out)
+        watches.step(tick, self.stopping or self.links.rejected_reason != "", out)
         if relay is not None and relay.is_active:
             relay.finish_step(tick, out)
         if self._backups.pins:
@@ -321,11 +323,11 @@ class Node:
         if readiness.is_rebuilding and self._is_rebuilt_durably(tick):
             out.rebuild_finished = True
             readiness.is_rebuilding, self._rebuilt_lsns = False, {}
-        if (membership := self._membership) is not None and membership.unannounced:
-            membership.announce_before_frames(out)
+        if self._membership.unannounced:
+            self._membership.announce_before_frames(out)
         self._has_observers = bool(
-            (membership is not None and membership.unannounced)
-            or (watches is not None and watches.is_active)
+            self._membership.unannounced
+            or watches.is_active
             or (relay is not None and relay.is_active)
             or self._backups.pins
             or readiness.is_rebuilding
@@ -392,8 +394,7 @@ class Node:
             tick = self._step_clock(self.clock, tick, out)
         if self._watch_relay is not None:
             tick = self._watch_relay.receive(tick, out)
-        if self._membership is not None:
-            tick = self._step_membership(self._membership, tick, out)
+        tick = self._step_membership(tick, out)
         mode_frames = [(peer, frame) for peer, frame in tick.frames if frame[:1] not in self._node_frame_kinds]
         return tick if len(mode_frames) == len(tick.frames) else tick.replace(frames=mode_frames)
 
@@ -401,8 +402,8 @@ class Node:
         self.metrics.peer_protocol_errors_total += clock.exchange(tick, out)
         return tick if clock.time_ms == tick.wall_ms else tick.replace(wall_ms=clock.time_ms)
 
-    def _step_membership(self, membership: Membership, tick: Tick, out: Effects) -> Tick:
-        epoch, member_count = self.topology.epoch, len(self.topology.members)
+    def _step_membership(self, tick: Tick, out: Effects) -> Tick:
+        membership, epoch, member_count = self._membership, self.topology.epoch, len(self.topology.members)
         membership.step(tick, out)
         self._admission.is_closed = membership.is_draining or self._readiness.is_adopting()
         if self.topology.epoch == epoch:
@@ -422,12 +423,11 @@ class Node:
         """Apply the topology's keyspaces. Return the names of those that were dropped or replaced by another kind."""
         before = {name: (keyspace.mode, keyspace.typed) for name, keyspace in self.keyspaces.items()}
         for dropped in self.topology.state.dropped:
-            if self._drop_keyspace is not None:
-                out.new_jobs |= self._drop_keyspace(dropped)
+            out.new_jobs |= self._drop_keyspace(dropped)
         for keyspace in self.topology.state.keyspaces:
-            if self.keyspaces.get(keyspace.name) != keyspace and self._open_keyspace is not None:
+            if self.keyspaces.get(keyspace.name) != keyspace:
                 out.new_jobs |= self._open_keyspace(keyspace)
-        if (switch := self.topology.state.switch) is not None and self._open_target is not None:
+        if (switch := self.topology.state.switch) is not None:
             out.new_jobs |= self._open_target(switch.target)
         self._update_routes()
         after = {name: (keyspace.mode, keyspace.typed) for name, keyspace in self.keyspaces.items()}
@@ -443,8 +443,7 @@ class Node:
         self.ticks = TickSource(may_reuse=self.modes.keys() <= BUILT_IN.keys())
 
     def _update_unsupported(self) -> None:
-        if self._feature_gate is not None:
-            self._admission.unsupported = self._feature_gate.unsupported_operations()
+        self._admission.unsupported = self._feature_gate.unsupported_operations()
 
     def _step_gossip(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)
@@ -629,9 +628,7 @@ class Node:
             stats |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}
         stats["topology_epoch"] = self.topology.epoch
         stats["moving_replicas"] = len(pending_moves(self.topology.state))
-        if self._membership is not None:
-            stats |= self._membership.stats()
-        return stats
+        return stats | self._membership.stats()
 
 
 def _has_effects(out: Effects) -> bool:

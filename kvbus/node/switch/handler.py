@@ -96,7 +96,7 @@ class SwitchHandler:
         context: ModeContext,
         modes: Mapping[str, Mode],
         gate: SwitchGate,
-        membership: Membership | None,
+        membership: Membership,
         unready_reasons: Callable[[], Mapping[str, str]],
     ) -> None:
         self._context, self._modes, self._gate = context, modes, gate
@@ -145,7 +145,7 @@ class SwitchHandler:
         copy.has_rolled_back |= tick.append_failed
         if copy.barrier is not None:
             self._poll_barrier(copy, *copy.barrier, out)
-        if self._membership is None or self._is_proposing:
+        if self._is_proposing:
             return
         stagger, target = self._context.me * _STAGGER_SECONDS, copy.switch.target
         change: Callable[[Document], Document]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvbus import __version__
 from kvbus.core.health.peer_outages import STOPPING
 from kvbus.core.health.signals import Impairment
 from kvbus.core.placement.ring import key_hash, partition_of
@@ -49,7 +50,7 @@ def columns(machine: Node, keyspace: str, op: str) -> RequestColumns:
 
 def test_hello_reports_the_nodes_identity_and_what_it_serves() -> None:
     fields = asked(node("ap"), "hello", v=1).fields or {}
-    assert (fields["v"], fields["node"], fields["cluster"], fields["version"]) == (1, "n1", "c", "1.2")
+    assert (fields["v"], fields["node"], fields["cluster"], fields["version"]) == (1, "n1", "c", __version__)
     assert fields["keyspaces"] == {
         "ap": {
             "mode": "ap", "n": 1, "r": 1, "w": 1, "preset": "R+W>N", "availability": "always", "conflicts": "siblings",
