@@ -18,8 +18,8 @@ from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.manifest import Manifest
 from kvbus_storage.lsm.manifest_format import VersionEdit
 from kvbus_storage.lsm.memtables import Memtables
+from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.lsm.shape.tiers import Interval
-from kvbus_storage.row_cache import RowCache
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.times import TimesBuilder
 from kvbus_storage.table.writer import TableMeta, TableWriter

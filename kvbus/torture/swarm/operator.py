@@ -23,10 +23,10 @@ from kvbus.node.verification import can_start, verify_directory
 from kvbus.plugins import engine_tools
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus.torture.config_files import edit_file
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.clocks import WrongClocks
+from kvbus.torture.swarm.config_files import edit_file
 from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.restores.clones import Clone
 from kvbus.torture.swarm.rollbacks import Rollback, newest_segment

@@ -31,6 +31,7 @@ from kvbus_storage.lsm.maintenance import Maintenance
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.range_deletions import RangeTombstone
 from kvbus_storage.lsm.reclamation import live_bytes
+from kvbus_storage.lsm.row_cache import RowCache
 from kvbus_storage.lsm.snapshot import LsmSnapshot, iterate_all, scan_all
 from kvbus_storage.lsm.throttling import Reason
 from kvbus_storage.lsm.time_search import run_searches
@@ -38,7 +39,6 @@ from kvbus_storage.memtable import Undo
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_archive import RaftArchive
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
-from kvbus_storage.row_cache import RowCache
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.tombstone import TOMBSTONE
 

@@ -12,7 +12,7 @@ from kvbus.core.topology import changes
 from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from kvbus.torture.config_files import list_members
+from kvbus.torture.swarm.config_files import list_members
 from tests.sim.backups import perform
 from tests.sim.rebalancing import wait_for
 from tests.sim.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster

@@ -17,7 +17,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks.invariants import verdict_of
-from kvbus.torture.config_files import list_members
+from kvbus.torture.swarm.config_files import list_members
 from kvbus.torture.swarm.restores.aftermath import NEW_MEMBER, Aftermath, await_stability
 from kvbus.torture.swarm.restores.application import Application
 
