@@ -7,16 +7,18 @@ import pytest
 from kvbus.consensus.leader import LeaderState
 from kvbus.core.health.probation import Probation
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
+from kvbus_storage.lsm import compaction_picker
 from tests.scripts.runner import FOLDER, SCRIPTS, run
 from tests.tidy.tree import CHECKOUT
 
-CHAPTERS = ("ap", "cp", "health", "client")
+CHAPTERS = ("ap", "cp", "storage", "health", "client")
 BUGS = {
     "raft/stale_leader.txt": (LeaderState, "_confirmed_round", lambda leader: leader.round),
     "ap/tombstones.txt": (TombstoneCollector, "_others", lambda collector: []),
-    "client/probation.txt": (Probation, "record_failure", lambda probation, now: None),
+    "compaction/tombstones.txt": (compaction_picker, "_overlaps_deeper_level", lambda *arguments: False),
+    "client/last_resort.txt": (Probation, "record_failure", lambda probation, now: None),
 }
-"""For one script of each folder, a class, one of its methods, and a faulty replacement for that method."""
+"""For one script of each folder, a class or module, one of its functions, and a faulty replacement."""
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.relative_to(FOLDER).as_posix())
