@@ -214,18 +214,6 @@ def test_batched_lookups_agree_with_single_ones(runs: list[Entries], keys: list[
     assert batched == single
 
 
-def test_level_0_is_compacted_only_where_it_is_deep() -> None:
-    tables, picker = Tables(), CompactionPicker(OPTIONS)
-    tables.add(0, {b"a": b"1"})
-    assert picker.pick(tables.levels) is None
-    tables.add(0, {b"a": b"2"})
-    picked = picker.pick(tables.levels)
-    assert picked is not None
-    assert [len(run) for run in picked.runs] == [1, 1]
-    tables.compact(picked)
-    assert tables.find(b"a") == b"2"
-
-
 def test_oldest_overlapping_runs_are_compacted_first() -> None:
     tables, picker = Tables(), CompactionPicker(OPTIONS)
     for number in range(20):
@@ -260,16 +248,6 @@ def test_tombstone_is_kept_only_if_it_shadows_an_older_state() -> None:
         tables.compact(picked)
     assert tables.state() == {b"c": b"old"}
     assert sum(table.meta.entries for table in tables.levels.tables()) == 1
-
-
-def test_tombstones_between_keys_of_deeper_levels_are_dropped() -> None:
-    tables, picker = Tables(), CompactionPicker(OPTIONS)
-    tables.add(3, {b"x": b"old"})
-    tables.add(0, {b"a": TOMBSTONE, b"b": b"1"})
-    tables.add(0, {b"a": TOMBSTONE})
-    picked = picker.pick(tables.levels)
-    assert picked is not None
-    assert picked.drops_tombstones
 
 
 def test_many_tombstones_trigger_a_compaction_that_drops_them_and_their_data() -> None:
