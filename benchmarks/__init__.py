@@ -4,7 +4,7 @@
 large machines.
 
 Each module of this package is a command, and so are the packages ``big_data``, ``large_values``, ``request_cost``,
-``scale`` and ``storage``. The other packages support the commands.
+``scale``, ``storage`` and ``ycsb``. The other packages support the commands.
 
 Use a Python that was built with profile-guided optimization, as those of the images, Debian and conda-forge are. The
 default build of pyenv is 10 to 15 % slower. The ratios between systems also depend on the CPU model.

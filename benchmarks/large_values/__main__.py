@@ -6,13 +6,16 @@ values uncompressed, so their content does not matter to it. Both systems can us
 and their compactions run after the clock has stopped.
 
 ``--steady SECONDS`` instead overwrites random keys through the Python client at a fixed rate, so it includes the cost
-of compactions. It exits with status 1 if a call fails.
+of compactions. If etcd is installed, it then gets the same load, and discards history that is older than 20 s. The
+command exits with status 1 if a call to kvbus fails.
 """
 
 from __future__ import annotations
 
 import signal
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from enum import StrEnum
 from itertools import product
 from pathlib import Path
@@ -25,7 +28,7 @@ from benchmarks.harness.measurement import BenchmarkError
 from benchmarks.harness.processes import Children
 from benchmarks.large_values.cluster import Cluster, Data
 from benchmarks.large_values.comparison import compare
-from benchmarks.large_values.steady import run_steady
+from benchmarks.large_values.steady import run_etcd, run_steady
 
 
 class Content(StrEnum):
@@ -33,6 +36,12 @@ class Content(StrEnum):
 
     RANDOM = "random"
     JSON = "json"
+
+
+@contextmanager
+def _children() -> Generator[Children]:
+    with TemporaryDirectory(prefix="large-values-") as folder, Children(Path(folder)) as children:
+        yield children
 
 
 def main(
@@ -48,17 +57,22 @@ def main(
     steady: Annotated[float | None, typer.Option(metavar="SECONDS", min=1, help="Run the steady case.")] = None,
     mode: Annotated[str, typer.Option(help="The mode of the steady case.")] = "ap",
     rate: Annotated[float | None, typer.Option(min=1, help="Its puts per second, or half of the maximum.")] = None,
+    etcd: Annotated[bool, typer.Option(help="Run the steady case on etcd too.")] = True,
 ) -> None:
     """Measure large values on three local nodes. The benchmark needs Linux."""
     has_failed = False
     for size, kind, multiple in product(value_bytes or (1000, 10_000), content or Content, budgets or (0.25, 10)):
         data = Data.generate(int(multiple * (budget_mib << 20)), size, is_json=kind is Content.JSON)
         print(f"\n{data.keys:,} {kind} values of {size:,} bytes, memory budget {budget_mib} MiB, {engine}", flush=True)
-        with TemporaryDirectory(prefix="large-values-") as folder, Children(Path(folder)) as children:
+        with _children() as children:
             if steady is None:
                 compare(children, data, engine, budget_mib, rounds, seconds)
-            else:
-                has_failed |= not run_steady(Cluster(children, data, mode, engine, budget_mib), steady, rate)
+                continue
+            result = run_steady(Cluster(children, data, mode, engine, budget_mib), steady, rate)
+        has_failed |= result.has_failed
+        if etcd:
+            with _children() as children:
+                run_etcd(children, data, steady, result)
     sys.exit(int(has_failed))
 
 

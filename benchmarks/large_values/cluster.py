@@ -70,6 +70,12 @@ def _json_like(random: Random, size: int) -> bytes:
     return json.dumps(orders).encode()[:size]
 
 
+def written_bytes(pids: list[int]) -> int:
+    """Return the bytes that the processes have written to the disk."""
+    counters = (Path(f"/proc/{pid}/io").read_text() for pid in pids)
+    return sum(int(re.findall(r"(?m)^write_bytes: (\d+)", text)[0]) for text in counters)
+
+
 class Cluster:
     """Three nodes, which stop together with ``processes``."""
 
@@ -82,11 +88,6 @@ class Cluster:
     def process_ids(self) -> list[int]:
         """Return the process ids of the nodes and of their storage workers."""
         return [pid for node in self.local.pids for pid in (node, *children(node))]
-
-    def written_bytes(self) -> int:
-        """Return the bytes that all of those processes have written to the disk."""
-        counters = (Path(f"/proc/{pid}/io").read_text() for pid in self.process_ids())
-        return sum(int(re.findall(r"(?m)^write_bytes: (\d+)", text)[0]) for text in counters)
 
     def fill(self) -> None:
         """Write every key once, and wait until the flushes and compactions have ended."""

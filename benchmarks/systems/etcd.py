@@ -17,6 +17,7 @@ from tests.live.ports import free_base_port
 _MEMBERS = 3
 _QUOTA_BYTES = 8 << 30
 """etcd's largest recommended quota. The default of 2 GiB is too small for the history of large values."""
+_AUTO_COMPACTION = ("--auto-compaction-mode", "periodic", "--auto-compaction-retention", "20s")
 _GO_CLIENT = "go.etcd.io/etcd/clientv3"
 
 
@@ -38,12 +39,16 @@ def version_warning(version: str | None) -> str | None:
 
 
 class Etcd:
-    """An etcd cluster with default settings, and its load generator in Go."""
+    """An etcd cluster with default settings, and its load generator in Go.
+
+    With ``compacts``, etcd discards its history automatically, as it must under a lasting load.
+    """
 
     name: SystemName = "etcd"
 
-    def __init__(self, children: Children) -> None:
+    def __init__(self, children: Children, *, compacts: bool = False) -> None:
         self._children = children
+        self._flags = _AUTO_COMPACTION if compacts else ()
         self._driver: GoDriver | None = None
         self._pids: list[int] = []
         self._clients: list[str] = []
@@ -75,7 +80,7 @@ class Etcd:
                 "--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}",
                 "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
                 "--initial-cluster", together, "--initial-cluster-state", "new", "--logger", "zap",
-                "--quota-backend-bytes", str(_QUOTA_BYTES),
+                "--quota-backend-bytes", str(_QUOTA_BYTES), *self._flags,
             ]  # fmt: skip
             members[name] = self._children.spawn(name, command)
         for number, (name, process) in enumerate(members.items()):
@@ -96,6 +101,11 @@ class Etcd:
         """Return the samples of the gets and of the puts. The requests go to all members."""
         assert self._driver is not None
         return self._driver.measure_open_loop(_MEMBERS, seconds)
+
+    def measure_puts_at(self, rate: float, seconds: float) -> Sample:
+        """Send ``rate`` puts per second to all members, without waiting for replies."""
+        assert self._driver is not None
+        return self._driver.measure_puts_at(rate, _MEMBERS, seconds)
 
     def folder_to_stall(self) -> Path:
         """Return the data directory of a follower, because a stalled leader would delay every request."""

@@ -77,11 +77,23 @@ class GoDriver:
         """Send gets and puts at random times through ``clients`` connections, and return their two samples."""
         return parse_open_loop(self._run("mixed", clients, seconds, seconds + _GRACE_SECONDS))
 
-    def _run(self, op: str, clients: int, seconds: float, limit_seconds: float) -> dict[str, object]:
+    def measure_puts_at(self, rate: float, clients: int, seconds: float) -> Sample:
+        """Send ``rate`` puts per second at random times through ``clients`` connections."""
+        return parse_open_loop(self._run("mixed", clients, seconds, seconds + _GRACE_SECONDS, rate, put_share=1))[1]
+
+    def _run(
+        self,
+        op: str,
+        clients: int,
+        seconds: float,
+        limit_seconds: float,
+        rate: float = OPEN_LOOP_RATE,
+        put_share: float = OPEN_LOOP_PUT_SHARE,
+    ) -> dict[str, object]:
         options = {
             "addresses": self._addresses, "op": op, "clients": clients, "seconds": seconds,
             "warmup": WARMUP_SECONDS, "keys": self._keys, "value": self._value_bytes, "batch": self._batch_keys,
-            "rate": OPEN_LOOP_RATE, "put-share": OPEN_LOOP_PUT_SHARE,
+            "rate": rate, "put-share": put_share,
         }  # fmt: skip
         command = [str(self._binary), *(f"-{name}={value}" for name, value in options.items())]
         stdout = run(command, limit_seconds)

@@ -34,21 +34,8 @@ class Redis:
 
     def start(self) -> None:
         """Build the load generator, start the servers and write every key once."""
-        first = free_base_port(1)
-        self._driver = GoDriver("redis", self._children.folder, [f"{HOST}:{first}"])
-        for number in range(_SERVERS):
-            name, port = f"redis-{number}", first + number
-            data = self._children.folder / f"{name}.data"
-            data.mkdir()
-            command = [
-                "redis-server", "--bind", HOST, "--port", str(port), "--dir", str(data), "--save", "",
-                "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0",
-            ]  # fmt: skip
-            replication = ["--replicaof", f"{HOST} {first}"] if number else []
-            process = self._children.spawn(name, [*command, *replication])
-            self._children.wait_for_port(name, process, port)
-            self._pids.append(process.pid)
-        _wait_for_replicas(first)
+        port, self._pids = start_servers(self._children, "redis-server")
+        self._driver = GoDriver("redis", self._children.folder, [f"{HOST}:{port}"])
         self._driver.fill()
 
     def measure(self, scenario: Scenario, seconds: float) -> Sample:
@@ -60,6 +47,25 @@ class Redis:
         return self._pids
 
 
+def start_servers(children: Children, program: str) -> tuple[int, list[int]]:
+    """Start a primary and its replicas with Redis's or Valkey's ``program``. Return its port and all process ids."""
+    first, pids = free_base_port(1), list[int]()
+    for number in range(_SERVERS):
+        name, port = f"{program.removesuffix('-server')}-{number}", first + number
+        data = children.folder / f"{name}.data"
+        data.mkdir()
+        command = [
+            program, "--bind", HOST, "--port", str(port), "--dir", str(data), "--save", "",
+            "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0",
+        ]  # fmt: skip
+        replication = ["--replicaof", f"{HOST} {first}"] if number else []
+        process = children.spawn(name, [*command, *replication])
+        children.wait_for_port(name, process, port)
+        pids.append(process.pid)
+    _wait_for_replicas(first)
+    return first, pids
+
+
 def _wait_for_replicas(port: int) -> None:
     """Wait until the primary reports that all replicas are online."""
 
@@ -69,4 +75,4 @@ def _wait_for_replicas(port: int) -> None:
             return output.recv(65_536).count(b"state=online") == _SERVERS - 1
 
     if not poll(are_online, seconds=_READY_SECONDS, pause_seconds=_POLL_SECONDS):
-        raise BenchmarkError(f"the Redis replicas did not come online within {_READY_SECONDS:.0f} s")
+        raise BenchmarkError(f"the replicas did not come online within {_READY_SECONDS:.0f} s")
