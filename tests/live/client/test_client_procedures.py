@@ -23,10 +23,11 @@ def parameters(owner: type) -> dict[str, object]:
 def test_clients_and_pipeline_have_the_same_signatures() -> None:
     blocking, asynchronous, pipelined = parameters(Client), parameters(AsyncClient), parameters(Pipeline)
     del blocking["pipeline"]
-    # The callback of transact is the only difference, because it awaits its reads in the asynchronous client.
+    # Only transact differs, because its callback awaits its reads in the asynchronous client, and its lock is awaited.
     owner, callback, *others = signature(Client.transact).parameters.values()
     assert callback.annotation == "Callable[[Transaction], T]"
     awaiting = callback.replace(annotation="Callable[[AsyncTransaction], Awaitable[T] | T]")
+    others = [each.replace(annotation="AsyncLock | None") if each.name == "fence" else each for each in others]
     blocking["transact"] = [owner, awaiting, *others]
     assert asynchronous == blocking
     # A pipeline sends single requests, and touch may need several when it falls back to rewriting the value.
