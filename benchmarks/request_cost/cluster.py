@@ -47,7 +47,7 @@ class Cluster:
         # This thread runs after a period of CPU time, so its bytecodes would depend on the machine.
         patch.object(BackPressure, "start").start()
         # The sockets have no heartbeats here, so a real silence says nothing about a connection.
-        patch.object(DealerConnection, "is_stale", lambda connection: False).start()
+        patch.object(DealerConnection, "is_stale", return_value=False).start()
         servers = [Server(load_config(_write_config(folder, name, ports, mode), {})) for name in ports]
         # The disk counts as fast, however long its thread waits for a core.
         open_syncer = partial(SyncThread, fast_seconds=NEVER_SECONDS)
