@@ -241,7 +241,7 @@ class Client(BlockingOperations):
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = self._open_poller()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
-        self._sweep_at = 0.0
+        self._sweep_at = self._poll_timeout_seconds = 0.0
         self._opened: list[DealerConnection] = []
         self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
         # Set these last, because a signal handler may raise during the statements above.
@@ -287,43 +287,47 @@ class Client(BlockingOperations):
         call = call or Call(operations)
         try:
             shared_poller.enter(call)
-            with shared_poller.lock:
-                if process != self._process:
-                    # After a fork, the existing connections belong to the parent.
-                    self._connect()
-                if self._closed:
-                    if isinstance(call, ConditionCall) and new_watch is None:
-                        self._machine.watches.close()
-                        return
-                    raise RuntimeError("the client is closed; open a new one")
-                self._begin_change(shared_poller)
-                if is_leader := shared_poller.try_lead(call):
-                    # Process connection events since the last call first, because they affect routing.
-                    self._process_ready(self._poller.poll(0))
-                for operation in operations:
-                    self._machine.submit(operation)
-                if new_watch is not None:
-                    self._machine.watches.add(new_watch)
-                call.is_submitted = True
-                if shared_poller.returning and shared_poller.postpone_sending():
-                    self._is_changing = False
-                    if is_leader:
-                        shared_poller.notify_completed()
-                else:
-                    self._end_change(shared_poller)
+            is_busy = shared_poller.returning or shared_poller.lock.locked()
+            is_ordinary = is_busy and operations and process == self._process and not self._closed
+            if not (is_ordinary and shared_poller.postpone_sending()):
+                self._start_call(shared_poller, call, new_watch, process)
+                if self._closed and not operations and new_watch is None:
+                    return
             while not call.is_complete():
                 if shared_poller.try_lead(call):
                     self._poll_once(shared_poller)
                 else:
                     call.wait()
-            if (shared_poller.returning or shared_poller.has_unsent) and shared_poller.must_send(call):
-                with shared_poller.lock:
-                    self._begin_change(shared_poller)
-                    self._end_change(shared_poller)
+            call.has_returned = True
+            shared_poller.returning.discard(call)
+            if shared_poller.has_unsent:
+                self._send_for_others(shared_poller)
         finally:
             # The order matters, because a signal handler may raise between these statements.
             call.has_ended = True
             shared_poller.leave()
+
+    def _start_call(self, shared_poller: SharedPoller, call: Call, new_watch: Watch | None, process: int) -> None:
+        with shared_poller.lock:
+            if process != self._process:
+                # After a fork, the existing connections belong to the parent.
+                self._connect()
+            if self._closed:
+                if isinstance(call, ConditionCall) and new_watch is None:
+                    self._machine.watches.close()
+                # Another thread may have sent the operations already, and their outcomes must then be reported.
+                elif not (call.operations and call.is_submitted):
+                    raise RuntimeError("the client is closed; open a new one")
+                return
+            self._begin_change(shared_poller)
+            if shared_poller.try_lead(call):
+                # Process connection events since the last call first, because they affect routing.
+                self._process_ready(self._poller.poll(0))
+            if new_watch is not None:
+                self._machine.watches.add(new_watch)
+            self._end_change(shared_poller)
+        if shared_poller.has_unsent:
+            self._send_for_others(shared_poller)
 
     def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
         """Run the operations on a temporary client with separate connections."""
@@ -348,6 +352,15 @@ class Client(BlockingOperations):
             if not self._closed:
                 self._process_ready(ready)
             self._end_change(shared_poller)
+        if shared_poller.has_unsent:
+            self._send_for_others(shared_poller)
+
+    def _send_for_others(self, shared_poller: SharedPoller) -> None:
+        """Send the operations that other threads have left queued, unless yet another thread is going to."""
+        while shared_poller.has_unsent and not (shared_poller.returning or shared_poller.lock.locked()):
+            with shared_poller.lock:
+                self._begin_change(shared_poller)
+                self._end_change(shared_poller)
 
     def _process_ready(self, ready: Sequence[tuple[int, int]]) -> None:
         """Process replies and events on the ready descriptors, and expire overdue operations."""
@@ -369,7 +382,7 @@ class Client(BlockingOperations):
 
     def _end_change(self, shared_poller: SharedPoller) -> None:
         """Send all ready requests, read the replies that are found meanwhile, and wake the threads that are done."""
-        shared_poller.has_unsent = False
+        shared_poller.submit_new_calls(self._machine.submit)
         if self._closed:
             self._sockets.close()
         else:

@@ -15,21 +15,23 @@ _RECHECK_SECONDS = 1.0
 class Call:
     """The operations that one thread is waiting for."""
 
-    __slots__ = ("_notified", "_operations", "_settled", "_wakeups", "has_ended", "is_submitted")
+    __slots__ = ("_notified", "_settled", "_wakeups", "has_ended", "has_returned", "is_submitted", "operations")
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        self._operations = operations
+        self.operations = operations
         self._settled = 0
         self._notified = False
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self.has_ended = False
         """Set by the calling thread when it leaves the call, even after an exception."""
+        self.has_returned = False
+        """Set by the calling thread when it no longer waits, before it leaves ``SharedPoller.returning``."""
         self.is_submitted = False
-        """Set once all of the operations have been submitted to the state machine."""
+        """Set before the first of the operations is submitted to the state machine."""
 
     def is_complete(self) -> bool:
         """Return whether all operations have an outcome. Any thread may call this method."""
-        operations, settled = self._operations, self._settled
+        operations, settled = self.operations, self._settled
         if len(operations) == 1:
             return operations[0].outcome is not None
         while settled < len(operations) and operations[settled].outcome is not None:
@@ -39,21 +41,14 @@ class Call:
 
     def unsettled(self) -> list[Operation]:
         """Return the operations that have no outcome."""
-        return [operation for operation in self._operations if operation.outcome is None]
+        return [operation for operation in self.operations if operation.outcome is None]
 
-    def notify_if_complete(self, returning: set[Call]) -> None:
-        """Wake the calling thread if all operations have an outcome, and add this call to ``returning``.
-
-        The thread is notified only once.
-        """
-        if not self._notified and self.is_complete():
-            self._notified = True
-            # A condition may become false again, so its thread is not sure to return.
-            if self._operations:
-                returning.add(self)
-                if self.has_ended:
-                    returning.discard(self)
-            self.wake()
+    def claim_notification(self) -> bool:
+        """Return whether the call is complete and its thread has not been notified. It is then notified only once."""
+        if self._notified or not self.is_complete():
+            return False
+        self._notified = True
+        return True
 
     def wake(self) -> None:
         """Wake the calling thread, so that it checks its state again."""
@@ -88,7 +83,8 @@ class SharedPoller:
 
     One reply often wakes several threads, which then run one after another and issue their next calls. If each sent
     its own request, the nodes would get no batches. A thread therefore leaves its operations queued while others are
-    returning, and the last of those sends them all. The leader's next poll does so at the latest.
+    returning, and the last of those sends them all. It does not queue for the lock either, which would cost two more
+    context switches. The leader's next poll sends the operations at the latest.
 
     Attributes:
         returning: The complete calls whose threads have been woken, but have not run yet.
@@ -128,15 +124,19 @@ class SharedPoller:
                     break
 
     def postpone_sending(self) -> bool:
-        """Return whether a returning thread will send the queued operations."""
-        # The flag is set first, because that thread reads it after it has left ``returning``.
+        """Return whether a returning thread, or the holder of the lock, will send the operations of a new call."""
+        # The flag is set first, because that thread reads it after it has returned or released the lock.
         self.has_unsent = True
-        return bool(self.returning)
+        return bool(self.returning) or self.lock.locked()
 
-    def must_send(self, call: Call) -> bool:
-        """Record that the thread of a complete call runs, and return whether it must send for the other threads."""
-        self.returning.discard(call)
-        return self.has_unsent and not self.returning
+    def submit_new_calls(self, submit: Callable[[Operation], object]) -> None:
+        """Submit the operations of all new calls, in the order of the calls. The caller must hold the lock."""
+        self.has_unsent = False
+        for call in list(self._calls.values()):
+            if not (call.is_submitted or call.has_ended):
+                call.is_submitted = True
+                for operation in call.operations:
+                    submit(operation)
 
     def try_lead(self, call: Call) -> bool:
         """Make ``call`` the leader if there is none, and return whether it is the leader."""
@@ -156,4 +156,10 @@ class SharedPoller:
         """Wake the threads whose operations are all complete."""
         if len(self._calls) > 1:
             for call in list(self._calls.values()):
-                call.notify_if_complete(self.returning)
+                if call.claim_notification():
+                    # A condition may become false again, and the leader notices nothing until its poll ends.
+                    if call.operations and call is not self._leader:
+                        self.returning.add(call)
+                        if call.has_returned or call.has_ended:
+                            self.returning.discard(call)
+                    call.wake()

@@ -19,6 +19,7 @@ from typing import Any, cast
 import pytest
 
 from kvbus import AsyncClient, Client, Siblings
+from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.errors import ClientError, ConfigError, NoQuorum, RequestTimeout
 from tests.fake_node import FakeNode, FakeStore
 from tests.programs import run_program
@@ -126,6 +127,20 @@ def test_waiting_thread_does_not_block_other_threads(node: FakeNode, monkeypatch
         node.silent = False
         for _ in range(41):
             assert client.get("other", deadline_ms=60_000).value is None
+
+
+def test_threads_share_requests(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads, calls, sizes = 16, 100, []
+    monkeypatch.setattr(ClientMachine, "on_send", lambda operations, address, name: sizes.append(len(operations)))
+
+    def work(number):
+        for call in range(calls):
+            client.put(f"key{number}", str(call), deadline_ms=30_000)
+            assert client.get(f"key{number}", deadline_ms=30_000).value == b"%d" % call
+
+    with Client(node.address) as client, ThreadPoolExecutor(threads) as pool:
+        assert len(list(pool.map(work, range(threads), timeout=30))) == threads
+    assert max(sizes) > 1
 
 
 def test_interrupted_thread_hands_network_io_to_other_threads(node: FakeNode) -> None:
