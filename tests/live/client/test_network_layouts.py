@@ -146,6 +146,14 @@ async def check_lock(client, key):
     assert not (await done(client.get(key, keyspace="bank"))).values
 
 
+async def check_semaphore(client, key):
+    permit = client.semaphore(key, 1, ttl_ms=30_000, keyspace="bank")
+    await done(permit.acquire())
+    assert await done(client.exists(key + b"/0", keyspace="bank"))
+    await done(permit.release())
+    assert not await done(client.exists(key + b"/0", keyspace="bank"))
+
+
 async def check_node_requests(client, _):
     assert await done(client.ping()) is None
     assert "bank" in (await done(client.hello()))["keyspaces"]
@@ -173,6 +181,7 @@ CHECKS = {
     "pipeline": check_pipeline,
     "watch": check_watch,
     "lock": check_lock,
+    "semaphore": check_semaphore,
     **dict.fromkeys(("ping", "hello", "topology", "stats", "admin"), check_node_requests),
 }
 """The check of each public method. A check receives either client and a key that nothing else uses."""
