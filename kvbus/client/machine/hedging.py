@@ -1,8 +1,8 @@
 """Hedged requests for ``retry_writes``: a request that gets no reply is sent again, and the first success counts.
 
-A client cannot tell a lost reply from a busy node. If it gave up on the first copy, a call that needs three seconds
-would never succeed, although its deadline allows five. Every copy therefore has the call's whole deadline and stays in
-flight. The copies of a write have the same id, so at most one of them takes effect.
+A client cannot distinguish a lost reply from a busy node. If the first copy timed out after a second, a call that needs
+three seconds would fail, although its deadline allows five. Every copy therefore has the call's whole deadline and
+stays in flight. The copies of a write have the same id, so at most one of them takes effect.
 
 Source: Dean and Barroso, "The Tail at Scale".
 """

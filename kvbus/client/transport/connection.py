@@ -174,7 +174,7 @@ class DealerConnection:
             return
 
     def is_stale(self) -> bool:
-        """Return whether the connection may have died while the process was frozen. Only Linux can tell.
+        """Return whether the connection may have died while the process was frozen. This needs Linux.
 
         The kernel sees the replies to the heartbeats of an idle client, which ZeroMQ hides. A thawed process would
         otherwise send a write before ZeroMQ has noticed the loss, and the outcome of that write would be unknown.

@@ -53,7 +53,7 @@ class Run:
         return self.tables[bisect_left(self.last_keys, first) : bisect_right(self.first_keys, last)]
 
     def has_tables_in(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a table may have keys with ``start <= key < end``. An ``end`` of None is no limit."""
+        """Return whether a table may have keys with ``start <= key < end``. If ``end`` is None, it is unbounded."""
         index = bisect_left(self.last_keys, start)
         return index < len(self.tables) and (end is None or self.first_keys[index] < end)
 

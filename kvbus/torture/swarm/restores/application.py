@@ -1,4 +1,4 @@
-"""An application that stays connected while its cluster is restored, and the writes that the cluster owes it."""
+"""An application that stays connected while its cluster is restored, and the check of its acknowledged writes."""
 
 from __future__ import annotations
 
