@@ -1,21 +1,25 @@
 """Mutants of ``retry_writes``, which the swarm's retrying clients must detect."""
 
 from functools import partial
+from itertools import count
 
-from kvbus.client.machine.repeatable import RepeatedCall
+from kvbus.client.machine.hedging import Hedge
 from kvbus.torture.plan import SWARM
 from tests.mutants.planting import Mutant, replace_method
 
-_request = RepeatedCall._request
+_copy = Hedge.copy
 
 
 def changes_the_id_of(changed_kind):
-    def request(self, kind, fields, timeout_ms):
-        if kind == changed_kind and "once" in fields:
-            fields = {**fields, "once": self._random_bytes(16)}
-        return _request(self, kind, fields, timeout_ms)
+    ids = count()
 
-    replace_method(RepeatedCall, "_request", request)
+    def copy(self, settled):
+        attempt = _copy(self, settled)
+        if attempt.kind == changed_kind and "once" in (fields := dict(attempt.params.options)):
+            attempt.params = attempt.params._replace(options=(*{**fields, "once": b"%d" % next(ids)}.items(),))
+        return attempt
+
+    replace_method(Hedge, "copy", copy)
 
 
 MUTANTS = [
