@@ -394,6 +394,15 @@ class SizedEngine(Protocol):
 
 
 @runtime_checkable
+class LendingEngine(Protocol):
+    """An optional extension of :class:`Engine` that can work with less than its memory budget."""
+
+    def lend_memory(self, size_bytes: int) -> None:
+        """Leave up to ``size_bytes`` of the budget to the node's requests, until the next call."""
+        ...
+
+
+@runtime_checkable
 class SampledEngine(Protocol):
     """An optional extension of :class:`Engine`, with which a follower checks whether a snapshot will fit."""
 

@@ -17,7 +17,7 @@ from time import monotonic, thread_time, time
 from kvbus.core.tick import Effects, Tick, next_period
 from kvbus.node.group_commit import GroupCommit
 from kvbus.node.machine import Node
-from kvbus.ports.engine import Engine
+from kvbus.ports.engine import Engine, LendingEngine
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.memory import process_reclaimer
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
@@ -55,6 +55,7 @@ class Driver:
         self._transport = transport
         self._syncer = syncer
         self._group_commit = GroupCommit(engine, node.modes, self._syncer)
+        self._lender = engine if isinstance(engine, LendingEngine) else None
         self._trace = trace
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
@@ -287,6 +288,8 @@ class Driver:
         now, self._is_idle = monotonic(), False
         self._node.metrics.fsync_wait_seconds = max(0.0, now - self._syncer.started_at)
         self._sync_when_due()
+        if self._lender is not None:
+            self._lender.lend_memory(self._transport.flood_bytes(now))
         self._transport.poll(now)
         self._turn()
         self._reclaimer.poll(now, self._turns)

@@ -168,14 +168,19 @@ class DeferredArray(NamedTuple):
             yield decode_map(b"\xa1\x60\x9f%b\xff" % self.body[start:end])[""]
 
 
-def decode_large_map(body: bytes) -> dict[str, object]:
+def decode_large_map(body: bytes, *, is_needed_again: bool = False) -> dict[str, object]:
     """Decode a request like :func:`decode_map`, but return its members and fields as a :class:`DeferredArray` each.
+
+    If ``is_needed_again``, the body and its fields stay in memory until the next call.
 
     Raises:
         CborError: The body is not a single strict CBOR map.
         TooLarge: The body has too many other items.
     """
-    if isinstance(fields := _fields_or_error(body), Exception):
+    fields = _fields_or_error(body)
+    if not is_needed_again:
+        _fields_or_error.cache_clear()
+    if isinstance(fields, Exception):
         raise fields
     return dict(fields)
 

@@ -49,7 +49,8 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
             if _DEADLINE_FIELD not in body:
                 return name, write is not None, 1, DEFAULT_DEADLINE_MS, encoded_id
     try:
-        return _preview_of(decode_large_map(body) if len(body) > LARGE_BYTES else decode_map(body), keyspaces)
+        fields = decode_large_map(body, is_needed_again=True) if len(body) > LARGE_BYTES else decode_map(body)
+        return _preview_of(fields, keyspaces)
     except (CborError, ClientError):
         return "", False, 1, MAX_DEADLINE_MS, None
 

@@ -76,6 +76,7 @@ class RequestQueue:
         refusals: The encoded replies to refused requests.
         in_flight: The cost of the started requests that have no reply yet.
         wake_at: The time at which :meth:`dispatch` must be called again if ``count`` is positive.
+        max_bytes: The capacity that all clients share.
     """
 
     def __init__(self, parser: RequestParser, budget: StorageBudget, metrics: Metrics, tick_cost: int) -> None:
@@ -94,6 +95,7 @@ class RequestQueue:
         # The calls in flight that came from a flow, whether each of them has used the window, and its start time.
         self._dispatched: dict[Call, tuple[Flow, bool, float]] = {}
         self.count = self._bytes = self.in_flight = 0
+        self.max_bytes = MAX_BYTES
         # The cost that may still start in this tick, and whether new requests may start without being queued.
         self._room, self._is_open = 0.0, False
         # The cost that may still go ahead of the other flows in this tick. The limit keeps those flows from starving.
@@ -126,7 +128,7 @@ class RequestQueue:
 
     def free_bytes(self) -> int:
         """Return the bytes that the queue can still take from any client."""
-        return max(0, MAX_BYTES - self._bytes)
+        return max(0, self.max_bytes - self._bytes)
 
     def has_backlog_of(self, origin: ClientOrigin) -> bool:
         """Return whether a client has far more requests queued than a light client ever has."""
@@ -159,7 +161,7 @@ class RequestQueue:
         cost = self._scan_cost if keys is None else keys if size < _UNIT_BYTES else max(keys, size // _UNIT_BYTES)
         if not (is_overloaded := flow.refuses(cost)):
             count, used_bytes = self._usage.get(client, (0, 0))
-            if (self.count < MAX_REQUESTS and self._bytes + size <= MAX_BYTES) or (
+            if (self.count < MAX_REQUESTS and self._bytes + size <= self.max_bytes) or (
                 count < RESERVED_REQUESTS
                 and used_bytes + size <= RESERVED_BYTES
                 and self.count < 2 * MAX_REQUESTS

@@ -18,6 +18,7 @@ from time import monotonic, sleep, thread_time
 
 import zmq
 
+from kvbus.node.flow_control.request_queue import MAX_BYTES, RequestQueue
 from kvbus.runtime.transport.kernel_connections import (
     MAX_WINDOW_BYTES,
     Connection,
@@ -39,8 +40,13 @@ The client gets no further replies during this time, so the pause must end befor
 _POLL_SECONDS = 0.02
 _ALERT_POLL_SECONDS, _ALERT_SECONDS = 0.002, 5.0
 """Clients that have reached the limit will do so again, so the thread then polls more often and always counts."""
-_ALERT_BYTES = 8 << 20
-"""The limit during that time. It is lower, because ZeroMQ also holds a part of each such client's next request."""
+_ALERT_BYTES, _ALERT_QUEUE_BYTES = 8 << 20, MAX_BYTES // 2
+"""The limit and the request queue's capacity during that time.
+
+Both are lower, because ZeroMQ also holds a part of each such client's next request.
+"""
+_FLOOD_BYTES = 128 << 20
+"""The memory that requests typically take during that time, in ZeroMQ and in the request queue."""
 _TURN_SECONDS = 1.0
 """A client that has been paused for this long need not wait for its turn, because its heartbeat would time out."""
 _POLL_COST_FACTOR = 10
@@ -80,25 +86,22 @@ class BackPressure:
     - The loop has reported a flood of requests, whose number matters more than their bytes. This pause also ends when
       the reports stop.
 
-    Args:
-        free_queue_bytes: Returns the bytes that the request queue could still take.
-
     Attributes:
         has_drained: The event loop sets this whenever it finds the socket empty, and the thread resets it.
     """
 
-    def __init__(self, free_queue_bytes: Callable[[], int]) -> None:
+    def __init__(self, queue: RequestQueue) -> None:
         self.has_drained = True
-        self._free_queue_bytes = free_queue_bytes
+        self._queue = queue
         self._is_running = False
         self._port = 0
         # The descriptors of the clients that the loop has reported.
         self._reports: deque[int] = deque()
+        self._alert_until = -inf
         # Only the thread uses the other fields. Their keys are ZeroMQ's descriptors.
         self._throttles: dict[int, _Throttle] = {}
         self._received: dict[int, int] | None = None
         self._unread: Counter[int] = Counter()
-        self._alert_until = -inf
 
     def start(self, port: int, highest_descriptor: Callable[[], int]) -> None:
         """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far.
@@ -115,6 +118,10 @@ class BackPressure:
         """Let the thread resume all clients and exit."""
         self._is_running = False
 
+    def flood_bytes(self, now: float) -> int:
+        """Return the memory to set aside for requests, which is 0 unless clients have recently sent too many bytes."""
+        return _FLOOD_BYTES if now < self._alert_until else 0
+
     def throttle(self, message: zmq.Frame) -> None:
         """Pause the client that sent ``message``."""
         if self._is_running:
@@ -125,6 +132,7 @@ class BackPressure:
     def _run(self, highest_descriptor: Callable[[], int]) -> None:
         while self._is_running:
             started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
+            self._queue.max_bytes = _ALERT_QUEUE_BYTES if is_alert else MAX_BYTES
             if has_drained:
                 self._start_round()
             if is_alert or self._throttles or not has_drained:
@@ -157,7 +165,7 @@ class BackPressure:
                 self._release(descriptor)
                 earlier = 0
             self._unread[descriptor] += total - earlier
-        limit = _ALERT_BYTES if monotonic() < self._alert_until else MAX_UNREAD_BYTES + self._free_queue_bytes()
+        limit = _ALERT_BYTES if monotonic() < self._alert_until else MAX_UNREAD_BYTES + self._queue.free_bytes()
         if self._unread.total() <= limit:
             return
         self._alert_until = monotonic() + _ALERT_SECONDS

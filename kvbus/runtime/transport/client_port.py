@@ -67,7 +67,7 @@ class ClientPort:
         self._metrics = metrics
         self._unread_replies = UnreadReplies()
         self._queue = queue
-        self.back_pressure = BackPressure(queue.free_bytes)
+        self.back_pressure = BackPressure(queue)
         self._now = 0.0
         # The number of consecutive attempts to drain the socket that have run out of time.
         self._floods = 0

@@ -368,6 +368,10 @@ class ZmqTransport:
         self._gossip_port.poll(now)
         return self._peer_port.poll(now)
 
+    def flood_bytes(self, now: float) -> int:
+        """Return the memory to set aside for a flood of requests, or 0 if there is none."""
+        return self._back_pressure.flood_bytes(now)
+
     def is_settled(self) -> bool:
         """Return whether all links are up, no fault is active and no request is queued.
 

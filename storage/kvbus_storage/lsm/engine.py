@@ -443,6 +443,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._maintenance.throttle.resume_compactions()
         self.compact_due()
 
+    def lend_memory(self, size_bytes: int) -> None:
+        """Give up ``size_bytes`` of the budget, but at most half. The caches shrink, and writers slow down earlier."""
+        size_bytes = min(size_bytes, self._options.memory_bytes // 2)
+        if size_bytes != self._maintenance.lent_bytes:
+            self._maintenance.lent_bytes = size_bytes
+            self._maintenance.update_throttle()
+            self._resize_caches()
+
     def stats(self) -> dict[str, int]:
         """Return gauges and counters.
 
@@ -584,16 +592,15 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def _resize_caches(self) -> None:
         """Resize the block cache and the row cache to fit into the memory budget.
 
-        The two caches get the memory that filters, indexes and older memtables do not use.
+        Filters and indexes displace the block cache first, whereas lent memory and a backlog of memtables displace the
+        row cache first.
         """
         options = self._options
-        spare_bytes = options.tables_bytes - self._tables_memory()
-        self._block_cache.resize(max(spare_bytes, _MIN_CACHE_BYTES))
-        immutable_bytes = self._memtables.immutable_bytes
-        capacity_bytes = (
-            options.row_cache_bytes + min(spare_bytes, 0) + min(options.memtable_bytes - immutable_bytes, 0)
-        )
-        self._row_cache.capacity_bytes = max(capacity_bytes, 0)
+        block_bytes = options.tables_bytes - self._tables_memory()
+        backlog_bytes = max(self._memtables.immutable_bytes - options.memtable_bytes, 0)
+        row_bytes = options.row_cache_bytes - backlog_bytes - self._maintenance.lent_bytes
+        self._block_cache.resize(max(block_bytes + min(row_bytes, 0), _MIN_CACHE_BYTES))
+        self._row_cache.capacity_bytes = max(row_bytes + min(block_bytes, 0), 0)
 
     def _tables_memory(self) -> int:
         return sum(table.memory_bytes for table in self._catalog.levels.tables())

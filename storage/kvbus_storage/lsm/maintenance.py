@@ -136,6 +136,8 @@ class Maintenance:
         self._sweeper = Sweeper(disk, log, catalog)
         self.manual_compaction: ManualCompaction | None = None
         self.throttle = Throttle(options, clock)
+        # The part of the memory budget that the node's requests are using.
+        self.lent_bytes = 0
         self.range_tombstones: list[RangeTombstone] = []
         self._installer = Installer(log, catalog, self.throttle)
         # ``_deferred`` handles a finished job's result once no fsync is in flight. ``begin_commit`` starts a background
@@ -188,14 +190,14 @@ class Maintenance:
 
     def update_throttle(self) -> None:
         """Update the write throttle from the backlog, and stall writes if frozen memtables exhaust their budget."""
-        memory_fraction = self._memtables.frozen_bytes / self._log.options.max_frozen_bytes
+        frozen_bytes, max_bytes = self._memtables.frozen_bytes, self._log.options.max_frozen_bytes
         waiting = len(self._memtables.frozen)
         self._flush_awaited_since = min(self._flush_awaited_since, self._clock()) if waiting else inf
         if self._loads:
             waiting += sum(map(_size_bytes, self._loads)) // self._log.options.table_bytes
-        self.throttle.update(waiting, self._depth_to_compact, memory_fraction)
+        self.throttle.update(waiting, self._depth_to_compact, frozen_bytes / (max_bytes - self.lent_bytes))
         # Reject writes at the limit. Throttling alone cannot bound memory, because the worker may hang indefinitely.
-        self._log.stall(memory_fraction >= 1)
+        self._log.stall(frozen_bytes >= max_bytes)
 
     @property
     def corrupt_table_count(self) -> int:

@@ -12,6 +12,7 @@ import pytest
 import zmq
 from cbor2 import dumps
 
+from kvbus.node.flow_control.request_queue import MAX_BYTES
 from kvbus.runtime.transport.back_pressure import BackPressure
 from kvbus.runtime.transport.kernel_connections import received_bytes_by_descriptor
 from kvbus.runtime.transport.sockets import SocketSettings, open_context, open_socket
@@ -26,10 +27,17 @@ _MOST_MIB = 600
 _ETHERNET_SEGMENT_BYTES = 1460
 
 
+class FullQueue:
+    max_bytes = MAX_BYTES
+
+    def free_bytes(self):
+        return 0
+
+
 @contextmanager
-def watched_router(host="127.0.0.1", segment_bytes=0, **options):
+def watched_router(host="127.0.0.1", segment_bytes=0, queue=None, **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
-    pressure, context, settings = BackPressure(lambda: 0), open_context(), SocketSettings(**options)
+    pressure, context, settings = BackPressure(queue or FullQueue()), open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
@@ -136,8 +144,9 @@ def test_paused_clients_resume_one_at_a_time(monkeypatch):
 
 
 def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:
-    batch, batches = zmq.Frame(bytes(1 << 20)), 200
-    with watched_router(heartbeat_ms=0) as (pressure, router, connect):
+    batch, batches, queue = zmq.Frame(bytes(1 << 20)), 200, FullQueue()
+    with watched_router(heartbeat_ms=0, queue=queue) as (pressure, router, connect):
+        assert pressure.flood_bytes(monotonic()) == 0
         light, heavy = connect(), [connect() for _ in range(4)]
         for _ in range(batches):
             for dealer in heavy:
@@ -146,6 +155,8 @@ def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_c
         while router.poll(1000):
             arrived += len(router.recv_multipart(copy=False)) // 2
         assert arrived < len(heavy) * batches / 2
+        assert queue.max_bytes < MAX_BYTES
+        assert pressure.flood_bytes(monotonic()) > 0
         light.send(b"light")
         assert router.recv_multipart()[1] == b"light"
         for _ in range(len(heavy) * batches - arrived):

@@ -181,6 +181,7 @@ def test_new_clients_cannot_exceed_twice_the_queue_limit(monkeypatch):
     assert [server.push(b"%d" % number) for number in range(101)] == [True] * 100 + [False]
     monkeypatch.setattr("kvbus.node.flow_control.request_queue.MAX_REQUESTS", 1000)
     monkeypatch.setattr("kvbus.node.flow_control.request_queue.MAX_BYTES", 100)
+    server.queue.max_bytes = 100
     assert [server.push(b"c%d" % number, bytes(90)) for number in range(3)] == [True, True, False]
 
 

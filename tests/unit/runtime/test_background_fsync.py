@@ -25,6 +25,7 @@ NO_TRANSPORT = SimpleNamespace(
     set_wake_callback=lambda callback: None,
     poll=lambda now: False,
     is_settled=lambda: True,
+    flood_bytes=lambda now: 0,
 )
 
 

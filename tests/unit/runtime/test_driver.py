@@ -96,3 +96,12 @@ def test_loop_iteration_stays_short_under_any_load() -> None:
         counts = asyncio.run(_rounds_between_turns(EndlessTransport(descriptor)))
     assert max(counts) <= MOST_ROUNDS_A_TURN
     assert sum(counts) > 30, "and the driver goes on without a new event"
+
+
+def test_engine_lends_the_memory_that_a_flood_needs(monkeypatch) -> None:
+    lent: list[int] = []
+    monkeypatch.setattr(IdleEngine, "lend_memory", lent.append, raising=False)
+    monkeypatch.setattr(EndlessTransport, "flood_bytes", lambda self, now: 1000, raising=False)
+    with readable() as descriptor:
+        asyncio.run(_rounds_between_turns(EndlessTransport(descriptor)))
+    assert set(lent) == {1000}

@@ -1,6 +1,7 @@
 """Requests and topology documents with too many items are refused before most of them are decoded."""
 
 import json
+import sys
 import tracemalloc
 from itertools import islice
 
@@ -187,3 +188,11 @@ def test_offered_topology_may_grow_but_not_without_bound():
     grown = json.dumps({"owners": [[0] * 15] * 65_536, "goal": [[1] * 15] * 65_536, "moves": [[0] * 4] * 65_536})
     assert is_plausible_offer(grown.encode(), own)
     assert not is_plausible_offer(b"[" + b"[]," * 300_000, b'{"owners": [[0]]}')
+
+
+def test_large_body_stays_in_memory_only_until_its_last_use():
+    body = dumps({"value": bytes(1 << 20)})
+    references = sys.getrefcount(body)
+    fields = decode_large_map(body, is_needed_again=True)
+    assert decode_large_map(body)["value"] is fields["value"]
+    assert sys.getrefcount(body) == references
