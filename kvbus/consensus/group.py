@@ -19,6 +19,7 @@ The replica follows these rules:
 - A committed entry is applied even if this replica's own copy is not durable yet. This is safe because a majority
   has the entry. Also, the commit log stores the entry before the record that marks the entry as applied.
 - A replica grants no vote within an election timeout of its last contact with a leader, except in a leader transfer.
+- If the leader ceases to be a member, its followers forget it and campaign without waiting for an election timeout.
 - A follower that avoids its leader *challenges* it with a pre-vote, which only other such followers grant. With a
   majority, it campaigns as in a leader transfer. Unlike a transfer, this needs no link to the leader.
 - Just after its start, a replica campaigns only if all connected members that it does not avoid grant its pre-vote. If
@@ -161,6 +162,11 @@ class Group:
                 for peer in peers:
                     self._send_append(peer, output, send_if_empty=True)
         self._member_position = list(members).index(self.me)
+        if self.leader is not None and self.leader not in members:
+            self._become_follower(now, None, output)
+            self._leader_contact_at = now - self._timing.election_seconds
+            # The first member waits until the others know of the change, and each further one waits for its turn.
+            self._election_at = now + self._timing.heartbeat_seconds * (1 + 2 * self._member_position)
 
     def set_abstainers(self, nodes: NodeMask) -> None:
         """Set the members that abstain (see :mod:`.quorum`), until the members change."""

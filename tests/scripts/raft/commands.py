@@ -56,6 +56,13 @@ class Commands:
         """Restart a node with an empty disk."""
         self._replicas[index_of(node)] = Replica(index_of(node), len(self._replicas), is_voter=False)
 
+    def remove(self, node):
+        """Remove a node from the group, as a topology change does. That node is cut off and does not learn of it."""
+        self.isolate(node)
+        members = [index for index in range(len(self._replicas)) if index != index_of(node)]
+        for index in members:
+            self._replicas[index].group.set_members(members, self._now, Output())
+
     def isolate(self, node):
         """Drop all messages from and to a node."""
         self._isolated.add(index_of(node))
