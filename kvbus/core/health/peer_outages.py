@@ -37,7 +37,9 @@ class PeerOutages:
         self._topology, self._links, self._peer_supports = topology, links, peer_supports
         self._incarnation_of = incarnation_of
         self._failures: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
-        # Announced stops, and the failures that were crashes, are counted in the same way, but only for operators.
+        # These are counted in the same way, but only for operators: the failures other than a saturated link, which
+        # heavy load causes on healthy members, the announced stops, and the failures that were crashes.
+        self._faults: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
         self._stops: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
         self._crashes: defaultdict[NodeIndex, Probation] = defaultdict(Probation)
         # The incarnation in which each peer has last failed. A higher one shows that the failure was a crash.
@@ -55,7 +57,7 @@ class PeerOutages:
         if self._node_ids.setdefault(peer, node_id) != node_id:
             self._node_ids[peer] = node_id
             self._crashes.pop(peer, None)
-            for outages in (self._failures, self._stops):
+            for outages in (self._failures, self._faults, self._stops):
                 if peer in outages:
                     outages[peer] = Probation(failures=1, until=inf, failed_at=outages[peer].failed_at)
 
@@ -66,12 +68,13 @@ class PeerOutages:
         """
         links, now = self._links, tick.now
         working, stopping = links.reachable() & ~failing, links.marked[Impairment.STOPPING]
-        lost = self._was_working & ~working
+        lost, disconnected = self._was_working & ~working, 0
         for peer, is_up in tick.links:
             # A link can go down and come up within one tick.
             self._notified &= ~(1 << peer)
-            lost |= self._was_working & (not is_up) << peer
-        if lost or working != self._was_working:
+            disconnected |= (not is_up) << peer
+        lost |= self._was_working & disconnected
+        if lost or disconnected or working != self._was_working:
             for peer in self._topology.state.current_members():
                 if (lost & stopping) >> peer & 1:
                     self._stops[peer].record_failure(now)
@@ -80,7 +83,10 @@ class PeerOutages:
                     self._failures[peer].record_failure(now)
                     self._failed_in[peer] = self._incarnation_of(peer)
                     links.crashed &= ~(1 << peer)
-            for peer, outages in (*self._failures.items(), *self._stops.items()):
+            for peer, outages in self._failures.items():
+                if outages.until == inf and (disconnected | lost & ~links.narrow) >> peer & 1:
+                    self._faults[peer].record_failure(now)
+            for peer, outages in (*self._failures.items(), *self._faults.items(), *self._stops.items()):
                 if working >> peer & 1:
                     outages.record_recovery(now)
             links.mark(Impairment.STOPPING, stopping & working & ~lost)
@@ -88,7 +94,7 @@ class PeerOutages:
         if self._failures:
             if tick.gossip:
                 self._count_crashes(now)
-            for peer, each in self._failures.items() if late else ():
+            for peer, each in (*self._failures.items(), *self._faults.items()) if late else ():
                 if late >> peer & 1:
                     each.record_delay(now)
             members = self._topology.member_mask
@@ -119,6 +125,6 @@ class PeerOutages:
         """Return the members that have each condition, by the name under which operators see it."""
         links = self._links
         masks = {"slow": links.marked[Impairment.SLOW] & links.reachable(), "probation": links.on_probation}
-        for name, outages in (("flapping", self._failures), ("crashing", self._crashes), ("restarting", self._stops)):
+        for name, outages in (("flapping", self._faults), ("crashing", self._crashes), ("restarting", self._stops)):
             masks[name] = mask_of([peer for peer, each in outages.items() if each.is_repeated(now)])
         return {name: mask & self._topology.member_mask for name, mask in masks.items()}

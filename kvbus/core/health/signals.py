@@ -17,7 +17,8 @@ probation  down, hung or slow without notice     ``PROBATION_SECONDS``      ``PR
 crashed    a restart follows such an outage      until the next outage      The link is not blamed.     peer_outages
 congested  data moves over the link, but is      ``CONGESTION_SECONDS``     Timeouts are extended by    the transport
            queued on the way                                                ``delays``.
-narrow     slow while congested                  ``NARROW_SECONDS``         Followers depose the peer.  hang_detector
+narrow     slow while congested                  ``NARROW_SECONDS``         Followers depose the peer,  hang_detector
+                                                                            but it is not flapping.
 =========  ====================================  =========================  ==========================  =============
 """
 

@@ -169,6 +169,25 @@ def test_followers_stop_deposing_if_every_leader_saturates_its_links():
     assert terms[0] < terms[20] == terms[-1]
 
 
+@pytest.mark.parametrize("fault", ["saturation", "outage"])
+def test_member_with_saturated_links_is_flapping_only_if_they_also_fail(fault):
+    traffic = Traffic(rate=1.0)
+    world, ways = traffic.world, traffic.ways("n1", clients=False)
+    for _ in range(3):
+        world.network.rule(ways, BadLine(delay=0.3))
+        for _ in range(8):
+            for sender, receiver in ways:
+                world.processes[world.name_of(receiver)].receive_frames(sender, [encode_congestion(0.3)])
+            traffic.run(0.5)
+        world.heal()
+        traffic.run(5)
+        if fault == "outage":
+            traffic.cut(ways, 3)
+            traffic.run(5)
+    assert world.topology.names(world.processes["n2"].node.links.unreliable()) == ["n1"]
+    assert traffic.named() == (["n1 is flapping"] if fault == "outage" else [])
+
+
 def test_writes_that_a_deposed_leader_has_not_replicated_go_to_the_next_leader():
     traffic = Traffic("cp", rate=10.0)
     traffic._put(traffic.world.open_shell("n1"))
