@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
-from time import sleep, time
+from itertools import accumulate, islice
+from math import inf
+from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.typed.values import encode_value
 from kvbus.errors import ClientError, ConfigError, Overloaded, RequestTimeout, UnknownKeyspace
 from kvbus.system.byte_text import readable
 from kvbus.transfer.background import request_thread
@@ -23,6 +26,9 @@ if TYPE_CHECKING:
     from kvbus.transfer.records import Record, Settings
 
 _CHUNK_RECORDS = 4096
+_MIN_BATCH_BYTES = 512 << 10
+_QUEUE_SECONDS = 0.2
+"""A batch is sized to take this much longer than the fastest one, because other clients' requests queue behind it."""
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
 """The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
 
@@ -57,6 +63,12 @@ class _Put(NamedTuple):
     ttl_ms: int | None
     ctx: bytes | None
     keyspace: str | None
+
+    @property
+    def size(self) -> int:
+        """The bytes of the key and the value."""
+        value = self.value
+        return len(self.key) + (len(value) if isinstance(value, bytes) else len(encode_value(value)))
 
 
 class BulkWriter:
@@ -102,6 +114,8 @@ class BulkWriter:
         self._tally = tally
         self._wait = wait
         self._is_interrupted = False
+        self._batch_bytes: float = _MIN_BATCH_BYTES
+        self._shortest_seconds = inf
 
     def write_all(self, entries: Iterator[Entry], on_chunk: Callable[[], None]) -> None:
         """Write one chunk at a time, in file order, and parse the next chunk meanwhile."""
@@ -276,6 +290,25 @@ class BulkWriter:
         return failed
 
     def _put_once(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
+        """Write distinct keys in consecutive batches, so that large values do not saturate the cluster's links."""
+        failed: dict[int, ClientError] = {}
+        offsets, start = [0, *accumulate(put.size for put in puts)], 0
+        while start < len(puts):
+            end = min(bisect_left(offsets, offsets[start] + self._batch_bytes), len(puts))
+            started_at = monotonic()
+            failed |= (errors := self._put_batch(puts[start:end]))
+            if end < len(puts) and sum(map(_is_unanswered, errors.values())) == end - start:
+                # The cluster may be down, and each further batch would then wait for its full deadline.
+                return failed | self._put_batch(puts[end:])
+            self._batch_bytes = _MIN_BATCH_BYTES
+            if not errors and (seconds := monotonic() - started_at) > 0:
+                self._shortest_seconds = min(self._shortest_seconds, seconds)
+                bytes_per_second = (offsets[end] - offsets[start]) / seconds
+                self._batch_bytes = max(_MIN_BATCH_BYTES, bytes_per_second * (self._shortest_seconds + _QUEUE_SECONDS))
+            start = end
+        return failed
+
+    def _put_batch(self, puts: Sequence[_Put]) -> dict[int, ClientError]:
         tickets: list[tuple[int, Ticket[PutReply]]] = []
         with self._new_pipeline() as batch:
             for index, key, value, ttl_ms, ctx, keyspace in puts:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import pytest
+
 from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
@@ -11,6 +13,7 @@ from kvbus.client.failures import Unreachable
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Outcome, PutReply
 from kvbus.errors import Overloaded, RequestTimeout
+from kvbus.transfer import bulk_writer
 from kvbus.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.transfer.records import Record, Version
 
@@ -103,3 +106,41 @@ def test_a_key_with_many_records_waits_for_the_nodes_once() -> None:
 
     store(answer, tally, []).write_chunk([(line, record("a", "1")) for line in range(1, 100)])
     assert (len(written), len(tally.failed), tally.stored_before) == (1, 99, 1)
+
+
+LOAD_BYTES, VALUE_BYTES = 40_000_000, 20_000
+
+
+def batch_seconds(monkeypatch, round_trip_seconds, bytes_per_second, outcome=STORED):
+    """Load one chunk of large values over a link, and return how long each pipeline occupies that link."""
+    durations, tally, value = [], Tally(), Version(bytes(VALUE_BYTES), None)
+
+    def run(operations):
+        durations.append(round_trip_seconds + len(operations) * VALUE_BYTES / bytes_per_second)
+        for operation in operations:
+            operation.settle(outcome)
+        return []
+
+    def new_pipeline():
+        return Pipeline(RequestParams("default", 5000, ()), run, False, UnreadErrors())
+
+    monkeypatch.setattr(bulk_writer, "monotonic", lambda: sum(durations))
+    chunk = [(line + 1, Record(b"%d" % line, (value,))) for line in range(LOAD_BYTES // VALUE_BYTES)]
+    BulkWriter(new_pipeline, {"default": True}, None, {}, tally, lambda seconds: None).write_chunk(chunk)
+    assert (tally.loaded if outcome is STORED else len(tally.failed)) == len(chunk)
+    return durations
+
+
+def test_load_keeps_the_queue_of_a_narrow_link_short(monkeypatch):
+    assert max(batch_seconds(monkeypatch, 0.001, 3e6)) < 0.5
+
+
+@pytest.mark.parametrize("round_trip_seconds", [0.001, 0.3])
+def test_batches_grow_on_a_fast_link(monkeypatch, round_trip_seconds):
+    smallest_batches = LOAD_BYTES / bulk_writer._MIN_BATCH_BYTES
+    assert len(batch_seconds(monkeypatch, round_trip_seconds, 100e6)) < smallest_batches / 5
+
+
+def test_load_does_not_wait_for_each_batch_if_no_node_responds(monkeypatch):
+    attempts = 1 + len(bulk_writer._PAUSES_SECONDS)
+    assert len(batch_seconds(monkeypatch, 5.0, 100e6, TIMEOUT)) == 2 * attempts
