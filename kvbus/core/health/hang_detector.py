@@ -121,6 +121,8 @@ class HangDetector:
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
         due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
         self.failing = self.late = 0
+        # A lag is measured against the other peers, so their round trips must be current too.
+        is_any_lagging = any(map(self._round_trips.lags, self._peers))
         for peer, state in self._peers.items():
             is_unanswered = self._unanswered.get(peer, inf) <= previous
             is_late = is_unanswered or self._round_trips.lags(peer)
@@ -134,8 +136,8 @@ class HangDetector:
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= is_unanswered << peer
-            is_in_use = state.probed_at < min(due_before, links.requested_at(peer))
-            is_due = state.late_checks or is_in_use or links.heard_at(peer) <= due_before or not responding >> peer & 1
+            is_needed = state.probed_at < due_before and (is_any_lagging or state.probed_at < links.requested_at(peer))
+            is_due = state.late_checks or is_needed or links.heard_at(peer) <= due_before or not responding >> peer & 1
             if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
