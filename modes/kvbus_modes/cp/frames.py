@@ -80,7 +80,8 @@ class NotLeader(NamedTuple):
 
     Attributes:
         leader: The leader's numeric node id, or None if the leader is unknown.
-        is_leaderless: True if the node has had no leader for so long that the operations should not wait for one.
+        is_leaderless: True if the node has had no leader for so long that the operations should not wait for one, or
+            if it declines to relay them over an unreliable link.
     """
 
     leader: int | None

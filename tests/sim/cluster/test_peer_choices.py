@@ -168,3 +168,34 @@ def test_impaired_peer_is_not_chosen(place, impairment):
 @pytest.mark.parametrize("place", [*(each for each in REQUESTS if each is not cp_read_index), leadership_at_stop])
 def test_usual_order_applies_if_all_peers_are_on_probation(place):
     assert place(impairing(Impairment.PROBATION, 0b11111)) == usual_choices(place)
+
+
+def put_through_outsider(world):
+    client = world.client(outsider(world))
+    for _ in range(4):
+        assert not client.put(KEY, b"v").degraded
+    assert client.get(KEY).value == b"v"
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_replica_with_bad_links_leaves_a_forwarded_write_to_another_one_if_possible(count):
+    world = cluster(4, "ap")
+    owners = world.owners("default", KEY)[:count]
+    for name in owners:
+        impairing(Impairment.PROBATION, 0b1111)(world.processes[name].node)
+    writes = [record_receivers(world, name, ap.WRITE) for name in owners]
+    put_through_outsider(world)
+    assert sum(map(len, writes)) == (0 if count == 1 else 4)
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_follower_relays_no_request_over_a_bad_link_to_its_leader(position):
+    world = cluster(4, "cp")
+    put_through_outsider(world)
+    followers = [name for name in world.owners("default", KEY) if name != world.name_of(leader(world))]
+    for name in (outsider(world), followers[position]):
+        impairing(Impairment.PROBATION, 1 << leader(world))(world.processes[name].node)
+    relayed = [record_receivers(world, name, cp.FORWARD) for name in followers]
+    put_through_outsider(world)
+    assert not relayed[position]
+    assert relayed[1 - position]

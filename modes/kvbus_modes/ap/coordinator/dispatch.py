@@ -30,6 +30,7 @@ from kvbus_modes.ap.coordinator.sloppy_quorum import FallbackSelector
 from kvbus_modes.ap.coordinator.touches import touch_records, touched_versions
 from kvbus_modes.ap.coordinator.writes import WriteCoordinator
 from kvbus_modes.ap.deadline_timer import DeadlineTimer
+from kvbus_modes.ap.frames import HAS_SUBSTITUTE
 from kvbus_modes.ap.replica.hints import Hints
 from kvbus_modes.ap.replica.relays import Relays
 
@@ -298,12 +299,24 @@ class Coordinator:
                 # A wrong clock would give the value a wrong expiry time. The sender tries another replica.
                 message = "the replica has just started and has not confirmed its time; the write was not applied"
                 error = NoQuorum(message, details={"required": 1, "alive": 0})
+            elif head.flags & HAS_SUBSTITUTE and self._needs_bad_link(columns):
+                # The sender knows only its own links, so it cannot tell that another replica is the better coordinator.
+                message = "the replica's links to the other replicas are unreliable; the write was not applied"
+                error = NoQuorum(message, details={"required": 1, "alive": 0})
             else:
                 requests.append(columns)
                 continue
             if (admitted := self._admit(columns, tick.now, out)) is not None:
                 self.replies.fail(admitted, error, out)
         return requests
+
+    def _needs_bad_link(self, columns: RequestColumns) -> bool:
+        """Return whether this node reaches a majority of some key's replicas only over an unreliable link."""
+        if not (bad := self._links.badly_linked()):
+            return False
+        good = self._links.reachable() & ~bad
+        masks = [part.replicas.mask for part in self._locators[columns.keyspace].locate(columns)]
+        return any(mask & bad and 2 * (mask & good).bit_count() <= mask.bit_count() for mask in masks)
 
 
 def _served_keyspace(keyspace: Keyspace, limits: Limits) -> ServedKeyspace:

@@ -25,7 +25,7 @@ from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.coordinator.dependencies import BatchEnv
 from kvbus_modes.ap.coordinator.replies import TOKEN_FIELD
 from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
-from kvbus_modes.ap.frames import FORWARD
+from kvbus_modes.ap.frames import FORWARD, HAS_SUBSTITUTE
 
 _COORDINATOR_FAULTS = (ReadOnly.code, Corrupt.code, NoQuorum.code)
 """The definite errors that may concern only the chosen coordinator."""
@@ -86,7 +86,9 @@ class Forwarder:
         batch_id = self._new_batch_id()
         self.in_flight[batch_id] = batch
         self._deadline_timer.wake_by(batch.deadline)
-        head = pack_head(FORWARD, space=batch.space, batch=batch_id, epoch=batch.epoch)
+        has_substitute = batch.substitute is not None and not self._links.rank(batch.substitute, now)
+        flags = HAS_SUBSTITUTE if has_substitute else 0
+        head = pack_head(FORWARD, space=batch.space, batch=batch_id, epoch=batch.epoch, flags=flags)
         out.send_peer(batch.peer, head + _request_body(batch.columns))
         self._links.expect_response(batch.peer, now)
 

@@ -36,7 +36,7 @@ class PendingRequest:
         columns: The operations of this node's clients, until their late replicas have been recorded.
         results: Precomputed results, which are returned if the request's entry is applied. They are set for increments,
             for transactions, and for a read that waits for the removal of expired records.
-        leaderless_peers: The owners that reported having no leader.
+        leaderless_peers: The owners that reported having no leader, or no reliable link to it.
     """
 
     request_id: int
