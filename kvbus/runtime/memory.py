@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from math import inf
 from pathlib import Path
 
@@ -81,10 +81,18 @@ class Reclaimer:
 def process_reclaimer() -> Reclaimer:
     """Return a reclaimer for this process. It does nothing if ``/proc`` or ``malloc_trim`` is unavailable."""
     trim: Callable[[int], int] | None = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is None or not _STATM.exists():
+    if trim is None:
         return Reclaimer(lambda: 0, lambda: None)
+    return Reclaimer(resident_meter(), partial(trim, 0))
+
+
+@cache
+def resident_meter() -> Callable[[], int]:
+    """Return a function for the resident size of this process, which is 0 if ``/proc`` is unavailable."""
+    if not _STATM.exists():
+        return lambda: 0
     # The file stays open so that checks still work when the process has run out of file descriptors.
-    return Reclaimer(partial(_resident_bytes, os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)), partial(trim, 0))
+    return partial(_resident_bytes, os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC))
 
 
 def _resident_bytes(statm: int) -> int:

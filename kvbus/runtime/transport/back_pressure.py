@@ -19,6 +19,7 @@ from time import monotonic, sleep, thread_time
 import zmq
 
 from kvbus.node.flow_control.request_queue import MAX_BYTES, RequestQueue
+from kvbus.runtime.memory import resident_meter
 from kvbus.runtime.transport.kernel_connections import (
     MAX_WINDOW_BYTES,
     Connection,
@@ -47,6 +48,11 @@ Both are lower, because ZeroMQ also holds a part of each such client's next requ
 """
 _FLOOD_BYTES = 128 << 20
 """The memory that requests typically take during that time, in ZeroMQ and in the request queue."""
+_SURGE_BYTES, _SURGE_SECONDS = 8 << 20, 0.2
+"""If the process grows by this much between two polls, the thread polls often and always counts for this long.
+
+On a fast link, the usual interval would let a hundred megabytes arrive before the first pause.
+"""
 _TURN_SECONDS = 1.0
 """A client that has been paused for this long need not wait for its turn, because its heartbeat would time out."""
 _POLL_COST_FACTOR = 10
@@ -92,7 +98,7 @@ class BackPressure:
 
     def __init__(self, queue: RequestQueue) -> None:
         self.has_drained = True
-        self._queue = queue
+        self._queue, self._resident_bytes = queue, resident_meter()
         self._is_running = False
         self._port = 0
         # The descriptors of the clients that the loop has reported.
@@ -130,16 +136,21 @@ class BackPressure:
                 self._reports.append(int(message.get(zmq.SRCFD)))
 
     def _run(self, highest_descriptor: Callable[[], int]) -> None:
+        resident_bytes, surge_until = self._resident_bytes(), -inf
         while self._is_running:
             started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
+            previous_bytes, resident_bytes = resident_bytes, self._resident_bytes()
+            if resident_bytes > previous_bytes + _SURGE_BYTES:
+                surge_until = monotonic() + _SURGE_SECONDS
+            is_watching = is_alert or monotonic() < surge_until
             self._queue.max_bytes = _ALERT_QUEUE_BYTES if is_alert else MAX_BYTES
             if has_drained:
                 self._start_round()
-            if is_alert or self._throttles or not has_drained:
+            if is_watching or self._throttles or not has_drained:
                 self._apply_reports()
                 self._limit_unread_bytes(received_bytes_by_descriptor(self._port, highest_descriptor()))
                 self._poll_throttles()
-            seconds = _ALERT_POLL_SECONDS if is_alert else _POLL_SECONDS
+            seconds = _ALERT_POLL_SECONDS if is_watching else _POLL_SECONDS
             seconds = max(seconds, (thread_time() - started_at) * _POLL_COST_FACTOR)
             # Receiving costs CPU time, so a process that uses none needs no poll, and an idle node is never woken.
             if self._throttles or not _sleep_for_cpu_time(seconds):

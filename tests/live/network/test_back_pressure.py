@@ -6,6 +6,8 @@ import multiprocessing
 import socket
 import sys
 from contextlib import contextmanager
+from itertools import count
+from threading import Event
 from time import monotonic, process_time, sleep
 
 import pytest
@@ -162,6 +164,22 @@ def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_c
         for _ in range(len(heavy) * batches - arrived):
             pressure.has_drained = True
             assert len(router.recv_multipart(copy=False)[1]) == len(batch)
+
+
+def test_bytes_are_counted_as_soon_as_the_process_grows_quickly(monkeypatch):
+    module, has_counted = "kvbus.runtime.transport.back_pressure", Event()
+    monkeypatch.setattr(f"{module}.resident_meter", lambda: count(step=64 << 20).__next__)
+    monkeypatch.setattr(BackPressure, "_start_round", lambda self: None)
+    with watched_router() as (pressure, _, _):
+        monkeypatch.setattr(
+            f"{module}.received_bytes_by_descriptor", lambda *_: (pressure.has_drained and has_counted.set()) or {}
+        )
+        pressure.has_drained, deadline = True, monotonic() + 10
+        # The thread polls only while the process uses CPU time. One count may still have begun before the drain.
+        for _ in range(2):
+            has_counted.clear()
+            while not has_counted.is_set():
+                assert monotonic() < deadline
 
 
 def _ask_and_never_read(address: str) -> None:
