@@ -289,7 +289,9 @@ class Driver:
         self._node.metrics.fsync_wait_seconds = max(0.0, now - self._syncer.started_at)
         self._sync_when_due()
         if self._lender is not None:
-            self._lender.lend_memory(self._transport.flood_bytes(now))
+            self._lender.lend_memory(flood_bytes := self._transport.flood_bytes(now))
+            if flood_bytes:
+                self._reclaimer.release_now()
         self._transport.poll(now)
         self._turn()
         self._reclaimer.poll(now, self._turns)

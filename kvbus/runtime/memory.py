@@ -57,6 +57,10 @@ class Reclaimer:
         self._checked_at = self._eager_until = self._retry_at = 0.0
         self._turns = 0
 
+    def release_now(self) -> None:
+        """Release freed memory although the node is busy, because a flood of requests needs the room."""
+        self._release()
+
     def poll(self, now: float, turns: int) -> None:
         """Release freed memory if that is due.
 

@@ -46,8 +46,8 @@ _ALERT_BYTES, _ALERT_QUEUE_BYTES = 8 << 20, MAX_BYTES // 2
 
 Both are lower, because ZeroMQ also holds a part of each such client's next request.
 """
-_FLOOD_BYTES = 128 << 20
-"""The memory that requests typically take during that time, in ZeroMQ and in the request queue."""
+_FLOOD_BYTES = 192 << 20
+"""The memory that requests can take during that time, in ZeroMQ and in the request queue."""
 _SURGE_BYTES, _SURGE_SECONDS = 8 << 20, 0.2
 """If the process grows by this much between two polls, the thread polls often and always counts for this long.
 

@@ -39,11 +39,11 @@ def test_backlog_of_memtables_displaces_both_caches():
     assert engine.stats()["memory_bytes"] <= BUDGET
 
 
-def test_engine_lends_at_most_half_of_its_budget_and_refills_its_caches_afterwards():
+def test_engine_lends_its_caches_and_refills_them_afterwards():
     engine = engine_with_full_caches()
     engine.lend_memory(10 * BUDGET)
     engine.commit()
-    assert 0.2 * BUDGET < engine.stats()["memory_bytes"] <= BUDGET / 2
+    assert engine.stats()["memory_bytes"] <= BUDGET / 4
     engine.lend_memory(0)
     assert [engine.get(key) for key in KEYS] == [RECORD] * len(KEYS)
     assert engine.stats()["memory_bytes"] > 0.7 * BUDGET
