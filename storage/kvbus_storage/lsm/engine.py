@@ -444,7 +444,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self.compact_due()
 
     def lend_memory(self, size_bytes: int) -> None:
-        """Give up ``size_bytes``, but at most 3/4 of the budget. The caches shrink, and writers slow down earlier."""
+        """Lend ``size_bytes``, but at most 3/4 of the budget. The caches shrink, and writers slow down earlier."""
         size_bytes = min(size_bytes, self._options.memory_bytes * 3 // 4)
         if size_bytes != self._maintenance.lent_bytes:
             self._maintenance.lent_bytes = size_bytes

@@ -300,7 +300,7 @@ class Coordinator:
                 message = "the replica has just started and has not confirmed its time; the write was not applied"
                 error = NoQuorum(message, details={"required": 1, "alive": 0})
             elif head.flags & HAS_SUBSTITUTE and self._needs_bad_link(columns):
-                # The sender knows only its own links, so it cannot tell that another replica is the better coordinator.
+                # The sender knows only its own links, so it cannot detect that another replica is a better choice.
                 message = "the replica's links to the other replicas are unreliable; the write was not applied"
                 error = NoQuorum(message, details={"required": 1, "alive": 0})
             else:
