@@ -139,9 +139,11 @@ class BackPressure:
         resident_bytes, surge_until = self._resident_bytes(), -inf
         while self._is_running:
             started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
-            previous_bytes, resident_bytes = resident_bytes, self._resident_bytes()
-            if resident_bytes > previous_bytes + _SURGE_BYTES:
-                surge_until = monotonic() + _SURGE_SECONDS
+            # Reading the size releases the GIL, which would delay the pauses of an alert.
+            if not is_alert:
+                previous_bytes, resident_bytes = resident_bytes, self._resident_bytes()
+                if resident_bytes > previous_bytes + _SURGE_BYTES:
+                    surge_until = monotonic() + _SURGE_SECONDS
             is_watching = is_alert or monotonic() < surge_until
             self._queue.max_bytes = _ALERT_QUEUE_BYTES if is_alert else MAX_BYTES
             if has_drained:
@@ -213,14 +215,15 @@ class BackPressure:
     def _start_round(self) -> None:
         """Begin a new count after the loop has emptied the socket, and resume the client that has waited longest.
 
-        If all clients resumed together, the node would spend most of its time on requests that it must refuse.
+        If all clients resumed together, or while the queue is more than half full, the node would spend its time and
+        memory on requests that it must refuse.
         """
         self.has_drained, self._received = False, None
         self._reports.clear()
         self._unread.clear()
-        overdue_at = monotonic() - _TURN_SECONDS
+        overdue_at, has_room = monotonic() - _TURN_SECONDS, 2 * self._queue.free_bytes() >= self._queue.max_bytes
         for position, (descriptor, throttle) in enumerate(list(self._throttles.items())):
-            if not position or throttle.paused_at <= overdue_at:
+            if (has_room and not position) or throttle.paused_at <= overdue_at:
                 self._release(descriptor)
 
 

@@ -29,17 +29,17 @@ _MOST_MIB = 600
 _ETHERNET_SEGMENT_BYTES = 1460
 
 
-class FullQueue:
-    max_bytes = MAX_BYTES
+class FakeQueue:
+    max_bytes, used_bytes = MAX_BYTES, 0
 
     def free_bytes(self):
-        return 0
+        return max(0, self.max_bytes - self.used_bytes)
 
 
 @contextmanager
 def watched_router(host="127.0.0.1", segment_bytes=0, queue=None, **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
-    pressure, context, settings = BackPressure(queue or FullQueue()), open_context(), SocketSettings(**options)
+    pressure, context, settings = BackPressure(queue or FakeQueue()), open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
@@ -145,8 +145,28 @@ def test_paused_clients_resume_one_at_a_time(monkeypatch):
         assert sorted(arrived + take_all(router)) == sorted(bodies[0] + bodies[1])
 
 
+@pytest.mark.parametrize("reason", ["room", "overdue"])
+def test_client_stays_paused_while_the_queue_would_refuse_its_requests(reason, monkeypatch):
+    module, queue = "kvbus.runtime.transport.back_pressure", FakeQueue()
+    for name in ("PAUSE_SECONDS", "_TURN_SECONDS"):
+        monkeypatch.setattr(f"{module}.{name}", 60.0)
+    queue.used_bytes = MAX_BYTES * 3 // 4
+    with watched_router(heartbeat_ms=0, queue=queue) as (pressure, router, connect):
+        dealer, _ = paused_dealer(pressure, router, connect)
+        bodies = send_backlog(dealer, 2000)
+        pressure.has_drained = True
+        early = take_all(router)
+        assert len(early) < len(bodies) / 2
+        if reason == "room":
+            queue.used_bytes = 0
+        else:
+            monkeypatch.setattr(f"{module}._TURN_SECONDS", 0.0)
+        pressure.has_drained = True
+        assert early + [router.recv_multipart()[1] for _ in bodies[len(early) :]] == bodies
+
+
 def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_client_continues() -> None:
-    batch, batches, queue = zmq.Frame(bytes(1 << 20)), 200, FullQueue()
+    batch, batches, queue = zmq.Frame(bytes(1 << 20)), 200, FakeQueue()
     with watched_router(heartbeat_ms=0, queue=queue) as (pressure, router, connect):
         assert pressure.flood_bytes(monotonic()) == 0
         light, heavy = connect(), [connect() for _ in range(4)]

@@ -10,12 +10,15 @@ from time import sleep
 from types import SimpleNamespace
 from typing import cast
 
+import pytest
+
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick, TickSource
 from kvbus.node.machine import Node
 from kvbus.ports.engine import Engine
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
+from kvbus.runtime.memory import Reclaimer
 from kvbus.runtime.transport.zmq_transport import ZmqTransport
 
 ROUND_SECONDS = 0.001
@@ -98,10 +101,14 @@ def test_loop_iteration_stays_short_under_any_load() -> None:
     assert sum(counts) > 30, "and the driver goes on without a new event"
 
 
-def test_engine_lends_the_memory_that_a_flood_needs(monkeypatch) -> None:
+@pytest.mark.parametrize("flood_bytes", [0, 1000])
+def test_engine_lends_the_memory_that_a_flood_needs(flood_bytes, monkeypatch) -> None:
     lent: list[int] = []
+    releases: list[None] = []
+    monkeypatch.setattr(Reclaimer, "release_now", lambda self: releases.append(None))
     monkeypatch.setattr(IdleEngine, "lend_memory", lent.append, raising=False)
-    monkeypatch.setattr(EndlessTransport, "flood_bytes", lambda self, now: 1000, raising=False)
+    monkeypatch.setattr(EndlessTransport, "flood_bytes", lambda self, now: flood_bytes, raising=False)
     with readable() as descriptor:
         asyncio.run(_rounds_between_turns(EndlessTransport(descriptor)))
-    assert set(lent) == {1000}
+    assert set(lent) == {flood_bytes}
+    assert len(releases) == (len(lent) if flood_bytes else 0)
