@@ -56,13 +56,16 @@ class JsonCodec(Generic[T]):
 
     def encode(self, key: object, value: T) -> bytes:
         """Return a value's JSON. Raise :class:`InvalidValue` with ``key`` unless the value can be read again."""
+        stored = b""
         try:
             stored = self._json.dump(value)
             loaded = self._json.load(stored)
-            if not self._exact and b"null" in stored and _has_lost_float(value, json.loads(stored)):
+            if not self._exact and _loses_float(value, stored):
                 raise ValueError(_FLOAT_REMEDY)
         except (TypeError, ValueError) as error:
             problem = f"the new value is not a valid {self._name}, and was not stored: {error}"
+            if _FLOAT_REMEDY not in problem and ("Out of range float" in problem or _loses_float(value, stored)):
+                problem += f"; {_FLOAT_REMEDY}"
             if "invalid utf-8" in problem or "type bytes is not JSON" in problem:
                 problem += f"; to store binary data, use a model or a dataclass, and {_BYTES_REMEDY}"
             raise InvalidValue(key, problem) from error
@@ -159,6 +162,10 @@ class _PydanticJson:
 
     def differences(self, value: object, loaded: object, _stored: bytes) -> Sequence[Difference]:
         return self._comparison.differences(value, loaded)
+
+
+def _loses_float(value: object, stored: bytes) -> bool:
+    return b"null" in stored and _has_lost_float(value, json.loads(stored))
 
 
 def _has_lost_float(value: object, written: object) -> bool:

@@ -319,9 +319,11 @@ def test_binary_data_is_refused_with_the_remedy(kind, value):
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_an_infinity_is_never_stored_as_null(exact):
-    with pytest.raises(InvalidValue, match="ser_json_inf_nan"):
-        reloaded(list[float | None], [float("inf")], exact=exact)
+@pytest.mark.parametrize("kind", [list[float | None], list[float], list])
+def test_an_infinity_is_refused_with_a_remedy(kind, exact):
+    with pytest.raises(InvalidValue) as refusal:
+        reloaded(kind, [float("inf")], exact=exact)
+    assert str(refusal.value).count("ser_json_inf_nan") == 1
 
 
 def test_json_of_other_programs_and_earlier_releases_still_loads():
