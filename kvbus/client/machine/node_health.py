@@ -126,7 +126,7 @@ class NodeHealth:
             if self.round_trips.lags(address, now - node.pinged_at):
                 node.lags_since = min(node.lags_since, now)
                 if not node.is_slow and now >= node.lags_since + SUSPECT_SECONDS:
-                    node.is_slow = True
+                    node.is_slow, node.probation.failed_at = True, now
                     self.update()
         has_lagging_node = any(node.lags_since < inf for node in nodes.values())
         self.is_measuring = has_lagging_node or any(node.pinged_at < inf for node in nodes.values())
