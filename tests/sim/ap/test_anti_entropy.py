@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from kvbus.core.topology.features import RANGE_REPAIR
 from kvbus.core.types import NodeIndex
+from kvbus.errors import PeerProtocolError
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
 from tests.sim.bench import Bench, cut_off
@@ -73,6 +75,32 @@ def test_one_changed_key_causes_little_traffic_and_equal_replicas_are_not_rescan
     assert reads == []
     assert set(sent) == {anti_entropy_frames.ROOTS, anti_entropy_frames.EQUAL, anti_entropy_frames.ANSWER}
     assert sum(sent.values()) < 1000
+
+
+def test_comparison_of_a_small_partition_sends_no_large_frame():
+    """On a narrow link, the requests behind such a frame would wait for it."""
+    world, sizes = Bench(3, partitions=4, features=(RANGE_REPAIR,)), []
+    fill(world, 100)
+    world.network.silence(2, 0, 1)
+    world.ask(0, "put", key=b"k000007", value=b"new")
+    world.network.cut.clear()
+    world.network.tap = lambda way, found: sizes.extend(map(len, found))
+    repair(world)
+    world.time.run(20)
+    assert are_equal(world)
+    assert max(sizes) < 1000
+
+
+@pytest.mark.parametrize("count", [0, 1, 16, 17, 18, 1024])
+@pytest.mark.parametrize("present", [0, 1, 1007, 1008, 1024])
+def test_sums_of_buckets_are_read_in_both_forms(count, present):
+    values = [0] * max(0, count - present) + list(range(1, min(count, present) + 1))
+    full, sparse = anti_entropy_frames.numbers(values), anti_entropy_frames.sparse_sums(values)
+    assert len(sparse) <= len(full)
+    for encoded in (full, sparse):
+        assert list(anti_entropy_frames.decode_sums(encoded, count)) == values
+        with pytest.raises(PeerProtocolError):
+            anti_entropy_frames.decode_sums(encoded + b"\1" * 8 * (count + 1), count)
 
 
 def watch_scans(node: Any, reads: list[bytes]) -> None:

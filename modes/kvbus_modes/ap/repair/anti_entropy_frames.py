@@ -32,6 +32,8 @@ KEYS = 4
 """Flag of BUCKETS: the request is a :class:`KeysRequest`."""
 PAGES = 8
 """Flag of BUCKETS: the payload is an engine key, and the request asks for its partition's records from that key on."""
+SPARSE = 16
+"""Flag of BUCKETS, with SUMS: the response may omit the empty buckets."""
 AFTER_HINTS = 2
 """Flag of WANTED: the responder should refuse the request while it is receiving the hints of another data centre."""
 MAX_EXCLUDED_KEYS = 32
@@ -124,6 +126,24 @@ class KeyRange(NamedTuple):
         if len(values) != 8 * len(keys):
             raise PeerProtocolError("a response to KEYS must have one fingerprint for each key")
         return cls(resume or None, decode_number(slices), dict(zip(keys, decode_numbers(values), strict=True)))
+
+
+def sparse_sums(values: Sequence[int]) -> bytes:
+    """Encode the values of buckets. If it is shorter, a bitmap of the non-zero values precedes only those values."""
+    if 8 * values.count(0) <= _BITMAP_BYTES:
+        return numbers(values)
+    return _bitmap([at for at, value in enumerate(values) if value]) + numbers([value for value in values if value])
+
+
+def decode_sums(data: bytes, count: int) -> Sequence[int]:
+    """Decode the values of ``count`` buckets, in either form."""
+    if len(data) == 8 * count:
+        return decode_numbers(data)
+    positions, present = _decode_bitmap(data[:_BITMAP_BYTES]), decode_numbers(data[_BITMAP_BYTES:])
+    if len(positions) != len(present) or max(positions, default=-1) >= count:
+        raise PeerProtocolError("a response to SUMS must have one value for each bucket")
+    values = dict(zip(positions, present, strict=True))
+    return [values.get(at, 0) for at in range(count)]
 
 
 def _items(payload: bytes, at_least: int) -> list[bytes]:

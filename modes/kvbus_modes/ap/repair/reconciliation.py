@@ -204,16 +204,15 @@ class Reconciler:
             before = comparison.unsettled
             excluded = [key for bucket, keys in comparison.exchanged.items() if bucket in before for key in keys]
             request = SumsRequest(comparison.prefix, before, excluded[: frames.MAX_EXCLUDED_KEYS])
-            response = frames.decode_numbers(
-                (yield PeerRequest(frames.BUCKETS, space_of_key(request.prefix), request.encode(), flags=frames.SUMS))
+            response = yield PeerRequest(
+                frames.BUCKETS, space_of_key(request.prefix), request.encode(), flags=frames.SUMS | frames.SPARSE
             )
-            if len(response) != 2 + len(before):
-                raise PeerProtocolError("a response to SUMS must have one value for each bucket")
-            comparison.peer_keys, comparison.peer_since_ms = response[:2]
+            comparison.peer_keys, comparison.peer_since_ms = map(frames.decode_number, (response[:8], response[8:16]))
+            peer_sums = frames.decode_sums(response[16:], len(before))
             sums = (yield from self._tree_for(request)).sums
             comparison.unsettled = {
                 bucket: difference
-                for bucket, value in zip(before, response[2:], strict=True)
+                for bucket, value in zip(before, peer_sums, strict=True)
                 if sums[bucket] != value
                 and (difference := (sums[bucket] + comparison.offsets[bucket] - value) % (1 << 64))
             }
@@ -318,7 +317,7 @@ class Reconciler:
         if flags & frames.SUMS:
             sums_request = SumsRequest.decode(payload)
             self._check_partition(keyspace, sums_request.prefix)
-            return self._serve_sums(peer, sums_request)
+            return self._serve_sums(peer, sums_request, is_sparse=bool(flags & frames.SPARSE))
         keys_request = KeysRequest.decode(payload)
         self._check_partition(keyspace, keys_request.start)
         return self._serve_keys(keys_request)
@@ -331,10 +330,11 @@ class Reconciler:
         ):
             raise PeerProtocolError("a BUCKETS request names a partition that does not exist")
 
-    def _serve_sums(self, peer: NodeIndex, request: SumsRequest) -> Work:
+    def _serve_sums(self, peer: NodeIndex, request: SumsRequest, *, is_sparse: bool) -> Work:
         tree = yield from self._tree_for(request)
-        values = map(tree.sums.__getitem__, request.buckets)
-        return frames.numbers([tree.keys, self.outage_ms.get(peer) or self.reconciled_ms.get(peer, 0), *values])
+        values = list(map(tree.sums.__getitem__, request.buckets))
+        head = frames.numbers([tree.keys, self.outage_ms.get(peer) or self.reconciled_ms.get(peer, 0)])
+        return head + (frames.sparse_sums(values) if is_sparse else frames.numbers(values))
 
     def _serve_keys(self, request: KeysRequest) -> Work:
         listed = KeyRange(None, 0, {})
