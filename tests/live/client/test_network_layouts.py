@@ -32,6 +32,13 @@ async def following(entries):
     return await anext(entries) if isinstance(entries, AsyncIterator) else next(entries)
 
 
+async def following_key(changes):
+    """Skip the heartbeats. A watch yields one whenever it has caught up, and so also after it has left a busy node."""
+    while (change := await following(changes)).key is None:
+        pass
+    return change.key.decode()
+
+
 async def check_put_and_get(client, key):
     await done(client.put(key, "v"))
     assert (await done(client.get(key))).value == b"v"
@@ -268,7 +275,7 @@ def test_a_thousand_watches_use_no_more_sockets_than_one(unharmed_cluster, kind)
         for changes in watches[1:]:
             assert (await following(changes)).key is None
         await done(client.put_many(dict.fromkeys(prefixes, "v"), raise_on_error=True))
-        assert [(await following(changes)).key.decode() for changes in watches] == prefixes
+        assert [await following_key(changes) for changes in watches] == prefixes
         assert open_files() <= with_one
         await done(client.close())
 
