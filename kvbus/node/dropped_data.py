@@ -12,12 +12,12 @@ from kvbus.core.keyspace import AFTER_KEYS, ENGINE_HEAD_BYTES, DroppedKeyspace, 
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.errors import CorruptionError, ReadOnly
-from kvbus.ports.engine import Engine
+from kvbus.ports.engine import Engine, ForcedRangeDeletion
 from kvbus.store.engine_ranges import iterate
 from kvbus.store.range_removal import RangeRemoval, has_slow_range_deletions, prepare_range_drop
 
 _CHECK_SECONDS = 10.0
-_RETRY_SECONDS = 0.02
+_RETRY_SECONDS, _READ_ONLY_SECONDS = 0.02, 1.0
 _PURGED_KEYS = 4096
 """The number of keys removed in one step on an engine whose range deletions are slow."""
 _DROPPED_RANGES = 8
@@ -36,6 +36,8 @@ class DroppedKeyspaceCleaner:
 
     def __init__(self, engine: Engine, topology: Topology) -> None:
         self._engine = engine
+        # A disk can be too full for any flush or compaction. Only a drop can then make the engine writable again.
+        self._forced_drop = engine.force_drop_range if isinstance(engine, ForcedRangeDeletion) else None
         self._topology = topology
         self.check_at = -inf
         # The key at which a check that takes several steps continues.
@@ -46,7 +48,8 @@ class DroppedKeyspaceCleaner:
         engine = self._engine
         if tick.topology_changed:
             self.check_at, self._resume_at = tick.now, b""
-        if engine.read_only:
+        drop_range = self._forced_drop if engine.read_only else engine.drop_range
+        if drop_range is None:
             return
         # Check first whether any records are left, because ``prepare_range_drop`` can switch the node to slower,
         # blocking commits.
@@ -66,8 +69,9 @@ class DroppedKeyspaceCleaner:
         self.check_at, self._resume_at = tick.now + _CHECK_SECONDS, b""
         try:
             for _, start, end in remaining:
-                engine.drop_range(start, end)
+                drop_range(start, end)
         except ReadOnly:
+            self.check_at = tick.now + _READ_ONLY_SECONDS
             return
         for dropped in dict.fromkeys(dropped for dropped, _, _ in remaining):
             _log_removal(dropped, out)

@@ -394,6 +394,15 @@ class SizedEngine(Protocol):
 
 
 @runtime_checkable
+class ForcedRangeDeletion(Protocol):
+    """An optional interface of an engine whose range deletions need so little space that they can free a full disk."""
+
+    def force_drop_range(self, start: bytes, end: bytes) -> Lsn:
+        """Try :meth:`Engine.drop_range` even if the engine is read-only. It raises the same errors."""
+        ...
+
+
+@runtime_checkable
 class LendingEngine(Protocol):
     """An optional extension of :class:`Engine` that can work with less than its memory budget."""
 

@@ -120,6 +120,11 @@ class CommitLog(EngineState):
         self.rollback: Rollback | None = None
         self.queued_bytes = 0
 
+    def check_appendable(self) -> None:
+        """Raise as :meth:`check_writable` does, but only if even a small record cannot be tried."""
+        if not self.running or self._is_torn:
+            self.check_writable()
+
     def add(self, kind: Kind, payload: bytes, undo: Callable[[], None]) -> Lsn:
         """Queue one record and return its LSN.
 

@@ -342,6 +342,11 @@ class LsmEngine(LoggedEngine[CommitLog]):
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, immediately and durably."""
         self._log.check_writable()
+        return self.force_drop_range(start, end)
+
+    def force_drop_range(self, start: bytes, end: bytes) -> Lsn:
+        """Try :meth:`drop_range` even if the engine is read-only."""
+        self._log.check_appendable()
         self.commit()
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
         self.commit()

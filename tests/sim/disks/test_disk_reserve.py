@@ -1,6 +1,7 @@
 """Clusters whose own data has filled some or all of their disks."""
 
 from contextlib import nullcontext
+from errno import ENOSPC
 from functools import partial
 from itertools import combinations
 from operator import setitem
@@ -72,6 +73,24 @@ def test_full_cluster_serves_reads_and_deletes_after_a_restart(mode, small):
         client.put(b"new-%d" % number, VALUE)
     assert [reply.value for reply in client.get_many(keys[1::2])] == [VALUE] * len(keys[1::2])
     assert not any(process.engine.stats()["failed_batches"] for process in world.processes.values())
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_dropped_keyspace_frees_a_disk_that_has_no_room_for_a_flush(mode):
+    world = cluster("ap", ALL)
+    client = world.client("n1")
+    client.admin("keyspace", {"name": "large", "mode": mode})
+    world.timeline.run(2)
+    fill(world, client, keyspace="large")
+    process = world.processes["n3"]
+    process.disk.size_bytes = process.disk.used_bytes() + 5000
+    process.engine._log.handle_write_error(OSError(ENOSPC, "No space left on device"))
+    world.timeline.run(3)
+    assert process.engine.read_only
+    client.admin("drop_keyspace", {"name": "large", "generation": 0})
+    world.timeline.run(30)
+    assert full_nodes(world) == []
+    client.put(b"new", VALUE, w=3)
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
