@@ -30,8 +30,8 @@ from kvbus.runtime.transport.kernel_connections import (
 MAX_UNREAD_BYTES = 32 << 20
 """The most bytes that all clients together may send while the event loop does not empty the client socket.
 
-The free space of the request queue is added to this. A long pause can make a client's heartbeat time out, so a burst
-that the node has room for must not be paused.
+The free space of the request queue takes its place if that is larger. A long pause can make a client's heartbeat time
+out, so a burst that the node has room for must not be paused.
 """
 PAUSE_SECONDS = 0.5
 """How long a client stays paused after the event loop has last taken a request of its flood.
@@ -108,6 +108,8 @@ class BackPressure:
         self._throttles: dict[int, _Throttle] = {}
         self._received: dict[int, int] | None = None
         self._unread: Counter[int] = Counter()
+        # The queue's free space when the count began. The requests that have entered the queue since are in the count.
+        self._room_bytes = queue.free_bytes()
 
     def start(self, port: int, highest_descriptor: Callable[[], int]) -> None:
         """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far.
@@ -178,7 +180,7 @@ class BackPressure:
                 self._release(descriptor)
                 earlier = 0
             self._unread[descriptor] += total - earlier
-        limit = _ALERT_BYTES if monotonic() < self._alert_until else MAX_UNREAD_BYTES + self._queue.free_bytes()
+        limit = _ALERT_BYTES if monotonic() < self._alert_until else max(MAX_UNREAD_BYTES, self._room_bytes)
         if self._unread.total() <= limit:
             return
         self._alert_until = monotonic() + _ALERT_SECONDS
@@ -218,10 +220,10 @@ class BackPressure:
         If all clients resumed together, or while the queue is more than half full, the node would spend its time and
         memory on requests that it must refuse.
         """
-        self.has_drained, self._received = False, None
+        self.has_drained, self._received, self._room_bytes = False, None, self._queue.free_bytes()
         self._reports.clear()
         self._unread.clear()
-        overdue_at, has_room = monotonic() - _TURN_SECONDS, 2 * self._queue.free_bytes() >= self._queue.max_bytes
+        overdue_at, has_room = monotonic() - _TURN_SECONDS, 2 * self._room_bytes >= self._queue.max_bytes
         for position, (descriptor, throttle) in enumerate(list(self._throttles.items())):
             if (has_room and not position) or throttle.paused_at <= overdue_at:
                 self._release(descriptor)

@@ -186,6 +186,16 @@ def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_c
             assert len(router.recv_multipart(copy=False)[1]) == len(batch)
 
 
+@pytest.mark.parametrize(("sent_mib", "queued_mib", "is_flood"), [(60, 50, False), (70, 0, True)])
+def test_only_a_burst_that_exceeds_the_queue_is_a_flood(sent_mib, queued_mib, is_flood):
+    queue, closed_descriptor = FakeQueue(), 1 << 20
+    pressure = BackPressure(queue)
+    pressure._limit_unread_bytes({closed_descriptor: 0})
+    queue.used_bytes = queued_mib << 20
+    pressure._limit_unread_bytes({closed_descriptor: sent_mib << 20})
+    assert (pressure.flood_bytes(monotonic()) > 0) == is_flood
+
+
 def test_bytes_are_counted_as_soon_as_the_process_grows_quickly(monkeypatch):
     module, has_counted = "kvbus.runtime.transport.back_pressure", Event()
     monkeypatch.setattr(f"{module}.resident_meter", lambda: count(step=64 << 20).__next__)
