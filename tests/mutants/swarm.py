@@ -148,7 +148,7 @@ MUTANTS = [
     ),
     Mutant(
         "backup-does-not-pause", "a backup has a CP write without its predecessor", backup_does_not_pause,
-        by=("backups",), theme=SWARM, first_seed=37,
+        by=("backups",), theme=SWARM, first_seed=702,
     ),
     Mutant(
         "backup-trusts-one-owner", "a backup lacks an acknowledged AP write", backup_trusts_one_owner,
@@ -172,7 +172,7 @@ MUTANTS = [
     ),
     Mutant(
         "reused-name-keeps-prefix", "dropped data return under a reused name", reused_name_keeps_its_prefix,
-        by=("dropped",), theme=SWARM, first_seed=4898,
+        by=("dropped",), theme=SWARM, first_seed=221,
     ),
     Mutant(
         "founding-replicas-lost", "nodes cannot restart after kvbus replicas", founding_replicas_are_forgotten,
