@@ -58,3 +58,11 @@ def test_lent_memory_slows_writers_down_but_does_not_reject_them():
     assert engine.stats()[f"throttled_by_{Reason.MEMORY}"] == 1
     put(engine, b"further")
     assert engine.get(b"further") == b"v"
+
+
+def test_engine_keeps_a_quarter_of_its_budget_for_memtables_whatever_it_is_asked_to_lend():
+    budget = 64 << 20
+    engine = engine_with_full_caches(budget)
+    freeze_memtables(engine, 1, budget // 7)
+    engine.lend_memory(10 * budget)
+    assert engine.stats()[f"throttled_by_{Reason.MEMORY}"] == 0
