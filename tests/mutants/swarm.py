@@ -168,7 +168,7 @@ MUTANTS = [
     ),
     Mutant(
         "touches-merge-by-bytes", "a merge discards an acknowledged touch", touches_merge_by_bytes,
-        by=("touched",), theme=SWARM,
+        by=("touched",), theme=SWARM, first_seed=215,
     ),
     Mutant(
         "reused-name-keeps-prefix", "dropped data return under a reused name", reused_name_keeps_its_prefix,
