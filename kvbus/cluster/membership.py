@@ -464,6 +464,7 @@ class Membership:
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
+        self.is_draining = self.is_draining and self._can_leave(document)
         if len(document.entries) > self._member_count:
             self._member_count = len(document.entries)
             self._joins_end_at = now + _JOIN_WINDOW_SECONDS if changes.has_uneven_racks(document) else now
@@ -518,14 +519,29 @@ class Membership:
         if finished or copied:
             return partial(self._advance_moves, document.epoch, finished, copied)
         if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
-            if changes.finish_decommission(document, me) is document:
+            if changes.finish_decommission(document, me) is document or not self._can_leave(document):
                 return None
             # Stop accepting requests and finish those in flight first. The node's links close when it leaves, which
             # would abort them.
             self.is_draining = True
             if not any(mode.pending() for mode in modes):
-                return partial(changes.finish_decommission, node=me)
+                return self._finish_decommission
         return None
+
+    def _can_leave(self, document: Document) -> bool:
+        """Return whether enough voters are reachable to decide this node's departure, or may have decided it already.
+
+        A node that cannot leave keeps serving clients, because they may be unable to reach another node. A node that
+        may have left must not accept writes, because it could not hand them off.
+        """
+        if document.entries[self._me].is_gone or self._paxos.has_undecided_proposal():
+            return True
+        voters = mask_of(document.voters())
+        return 2 * (voters & self._links.reachable()).bit_count() > voters.bit_count()
+
+    def _finish_decommission(self, document: Document) -> Document:
+        """Return the document without this node, unless the node has resumed serving clients."""
+        return changes.finish_decommission(document, self._me) if self.is_draining else document
 
     def _advance_moves(
         self, checked_epoch: int, finished: Sequence[int], copied: Sequence[int], document: Document

@@ -144,6 +144,10 @@ class Paxos:
         """Return whether this node has the first document, and neither proposes nor has accepted another one."""
         return self.state.document.epoch == FIRST_EPOCH and self.state.value is None and self._phase == _IDLE
 
+    def has_undecided_proposal(self) -> bool:
+        """Return whether voters may have accepted this node's proposal for the next document."""
+        return self._proposed_in_epoch == self.state.document.epoch
+
     def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
 
