@@ -44,6 +44,6 @@ MUTANTS = [
     ),
     Mutant(
         "salvage-skips-log", "a salvage lacks an acknowledged CP write", salvage_ignores_unapplied_entries,
-        by=("backups",), theme=SWARM,
+        by=("backups",), theme=SWARM, first_seed=2493,
     ),
 ]  # fmt: skip

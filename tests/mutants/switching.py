@@ -78,7 +78,7 @@ MUTANTS = [
     ),
     Mutant(
         "switch-serves-reads", "a frozen member returns an old value", reads_are_not_paused,
-        by=("switched",), theme=SWARM, first_seed=3904,
+        by=("switched",), theme=SWARM, first_seed=6497,
     ),
     Mutant(
         "switch-does-not-drain", "a write is acknowledged after the last pass", confirms_before_draining,

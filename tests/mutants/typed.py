@@ -43,7 +43,14 @@ def makes_no_second_write() -> None:
 
 _LAG = "tests/sim/operations/test_typed_workload.py::test_removals_hold_while_replicas_lag"
 MUTANTS = [
-    Mutant("set-is-a-union", "a removed member reappears", unites_the_siblings, by=("typed",), theme=SWARM),
+    Mutant(
+        "set-is-a-union",
+        "a removed member reappears",
+        unites_the_siblings,
+        by=("typed",),
+        theme=SWARM,
+        first_seed=392,
+    ),
     Mutant(
         "counter-tombstone",
         "deleted increments return",
