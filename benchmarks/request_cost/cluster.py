@@ -48,6 +48,8 @@ class Cluster:
         patch.object(BackPressure, "start").start()
         # The sockets have no heartbeats here, so a real silence says nothing about a connection.
         patch.object(DealerConnection, "is_stale", return_value=False).start()
+        # The phase of the clock polls depends on a race at start-up, so they would fall into a case only in some runs.
+        patch("kvbus.cluster.clock._POLL_SECONDS", NEVER_SECONDS).start()
         servers = [Server(load_config(_write_config(folder, name, ports, mode), {})) for name in ports]
         # The disk counts as fast, however long its thread waits for a core.
         open_syncer = partial(SyncThread, fast_seconds=NEVER_SECONDS)
