@@ -43,6 +43,8 @@ def test_blocking_lock_renews_itself_and_reports_its_loss(node):
         for call in (lock.check, lock.release):
             with pytest.raises(LockLost):
                 call()
+        # A release that outlasts the TTL cannot tell a deletion from an expiry, and reports no loss.
+        lock = client.lock("sync", ttl_ms=60_000)
         with pytest.raises(LockLost), lock:
             client.delete("sync")
         with pytest.raises(KeyError), lock:
