@@ -51,6 +51,8 @@ TOPOLOGY_FRAME_KINDS = frozenset(
     bytes([kind]) for kind in (DOCUMENT, DOCUMENT_ACK, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT)
 )
 """The first bytes of the peer frames that concern the topology."""
+_DRAIN_POLL_SECONDS = 0.05
+"""How often a node that has closed to clients checks whether its requests have finished, so that it can leave."""
 _REANNOUNCE_SECONDS = 1.0
 _DEADLINE_SECONDS = 10.0
 _MAX_WAITING_CHANGES = 256
@@ -160,6 +162,8 @@ class Membership:
             if self._readiness.is_adopting():
                 self._propose_adoption(tick.wall_ms)
             self._poll(tick.now, out)
+        elif self._waits_for_requests():
+            self._propose_automatic_change(tick.now)
         for removal in self._force_removals.values():
             for peer, _ in tick.links:
                 removal.forget(peer)
@@ -172,6 +176,8 @@ class Membership:
         removals: list[ForceRemoval | SelfRemoval] = [*self._force_removals.values(), *self._self_removals.values()]
         self.poll_at = min([self.poll_at, *(removal.poll_at for removal in removals)])
         self._apply_and_announce(out)
+        if self._waits_for_requests():
+            self.poll_at = min(self.poll_at, tick.now + _DRAIN_POLL_SECONDS)
         if self.poll_at < inf:
             out.wake(self.poll_at)
         self._completed = [each for each in self._completed if not self._answer_change(*each, out)]
@@ -527,6 +533,10 @@ class Membership:
             if not any(mode.pending() for mode in modes):
                 return self._finish_decommission
         return None
+
+    def _waits_for_requests(self) -> bool:
+        """Return whether this node has closed to clients, but has yet to propose its departure."""
+        return self.is_draining and not (self._is_proposing or self._paxos.state.document.entries[self._me].is_gone)
 
     def _can_leave(self, document: Document) -> bool:
         """Return whether enough voters are reachable to decide this node's departure, or may have decided it already.

@@ -1,4 +1,4 @@
-"""A network partition isolates a decommissioned node in the last step, in which it closes to clients and leaves."""
+"""The last step of a decommission, in which a node closes to clients and leaves, is as short as it can be."""
 
 from kvbus.cluster.paxos import ACCEPT, PREPARE, Paxos
 from tests.sim.membership import changed_before
@@ -45,3 +45,16 @@ def test_node_whose_departure_may_be_decided_accepts_no_write(monkeypatch):
     world.timeline.run(5)
     assert refusal(ask(world, "n4", "put", key=b"late", value=b"v"))[0] == "shutting_down"
     heal_and_wait_for_departure(world)
+
+
+def test_node_leaves_as_soon_as_its_last_request_has_finished(monkeypatch):
+    world = changed_before(4, 1)
+    node = world.processes["n4"].node
+    with monkeypatch.context() as patch:
+        patch.setattr(node.modes["ap"].__class__, "pending", lambda self: 1)
+        order(world, "n1", "leave", name="n4")
+        world.timeline.run(60, until=lambda: node._membership.is_draining)
+        world.timeline.run(0.1)
+        assert "n4" in world.members()
+    world.timeline.run(0.1)
+    assert "n4" not in world.members()
