@@ -43,7 +43,7 @@ def test_blocking_lock_renews_itself_and_reports_its_loss(node):
         for call in (lock.check, lock.release):
             with pytest.raises(LockLost):
                 call()
-        # A release that outlasts the TTL cannot tell a deletion from an expiry, and reports no loss.
+        # The TTL is long, because the client reports no loss if the TTL expires while it releases the lock.
         lock = client.lock("sync", ttl_ms=60_000)
         with pytest.raises(LockLost), lock:
             client.delete("sync")
