@@ -19,15 +19,17 @@ class CatchUp:
 
     def __init__(self, log: GroupLog, settle_seconds: float) -> None:
         self._log, self._settle_seconds = log, settle_seconds
-        # The highest index that is known to be committed.
-        self._commit_index = 0
+        # The highest index that the leader of ``_term`` has reported as committed. The reports of earlier leaders are
+        # obsolete, because a restored group may have continued without their entries.
+        self._term = self._commit_index = 0
         # The time since which no message has shown that the log is behind.
         self._up_to_date_since = inf
 
     def observe(self, message: AppendEntries | Heartbeat) -> None:
         """Record a leader's message before the follower handles it, which may fail on a full disk."""
         index = message.commit if isinstance(message, AppendEntries) else message.trim_index
-        self._commit_index = max(self._commit_index, index)
+        if message.term > self._term or index > self._commit_index:
+            self._term, self._commit_index = message.term, index
 
     def has_caught_up(self, message: AppendEntries | Heartbeat, now: float) -> bool:
         """Return whether the log has every committed entry, now that the follower has handled ``message``."""

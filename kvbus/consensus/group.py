@@ -178,6 +178,16 @@ class Group:
         """Stop participating in the group, because another node has replaced this replica."""
         self._become_follower(now, None, output)
 
+    def discard_log(self, now: float, output: Output) -> None:
+        """Step down and become a learner without entries. Only a replica that stores no data may do this.
+
+        Raises:
+            ReadOnly: The disk is full. The replica is now a learner, and has kept its entries.
+        """
+        self._become_follower(now, None, output)
+        self.log.clear()
+        self.commit_index = 0
+
     def check_invariants(self) -> None:
         """Assert the invariants of this class. Only the simulator calls this, because a faulty peer can break some."""
         log, leader_state = self.log, self.leader_state
@@ -355,6 +365,13 @@ class Group:
         progress = {} if self.leader_state is None else self.leader_state.progress
         first = self.log.first_available_index
         return any(peers >> peer & 1 and follower.next_index < first for peer, follower in progress.items())
+
+    def are_learners_needing_snapshots(self, peers: Sequence[NodeIndex]) -> bool:
+        """Return whether this replica is the leader, and each of ``peers`` is a learner that needs a snapshot."""
+        if self.leader_state is None:
+            return False
+        followers, first = [self.leader_state.progress[peer] for peer in peers], self.log.first_available_index
+        return all(follower.learner_generation and follower.next_index < first for follower in followers)
 
     def leader_active_at(self, now: float) -> float:
         """Return the last time at which this replica knew of a leader that was in contact with a majority.

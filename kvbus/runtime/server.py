@@ -59,6 +59,7 @@ _WARNING_EVENTS = (
     "restarting",
     "rolled_back",
     "system_call_refused",
+    "witness_log_discarded",
 )
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0

@@ -257,6 +257,8 @@ class Replicas:
         if self._archive is not None:
             self._archive.enforce_limits(self.store.key_ranges)
         self.leader_transfer.review(now, self.output)
+        if self.leader_transfer.is_witness:
+            self._discard_unusable_logs(now, out)
         self.full_disks.expire_refusals(now)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
@@ -264,6 +266,22 @@ class Replicas:
         if self._background_at == inf:
             self._run_background_work(now, out)
         self._schedule_poll(now, due_at)
+
+    def _discard_unusable_logs(self, now: float, out: Effects) -> None:
+        """Discard each log of this witness that no owner can continue from, so that an owner can be elected.
+
+        If the witness was restored from a later image than the owners, it may have trimmed the entries that they lack.
+        It then wins every election, but has no data for a snapshot. Once every owner has reported that it has lost
+        state and needs a snapshot, no member has those entries. Like a group without a witness (see
+        :mod:`kvbus.consensus.quorum`), the group then continues from the newest data that is left.
+        """
+        for group_id, group in self.groups.items():
+            if group.are_learners_needing_snapshots(self._topology.raft_owners[group_id]):
+                # On a full disk, the witness is elected again and retries.
+                with suppress(ReadOnly):
+                    group.discard_log(now, self.output)
+                    self.mark_unsynced(group_id)
+                    out.trace("witness_log_discarded", group=group_id)
 
     @property
     def confirmed_ms(self) -> int:
