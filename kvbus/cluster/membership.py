@@ -34,7 +34,7 @@ from kvbus.cluster.paxos import (
 )
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.self_removal import SelfRemoval
-from kvbus.core.quorum import mask_of
+from kvbus.core.quorum import majority, mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
@@ -547,7 +547,7 @@ class Membership:
         if document.entries[self._me].is_gone or self._paxos.has_undecided_proposal():
             return True
         voters = mask_of(document.voters())
-        return 2 * (voters & self._links.reachable()).bit_count() > voters.bit_count()
+        return (voters & self._links.reachable()).bit_count() >= majority(voters)
 
     def _finish_decommission(self, document: Document) -> Document:
         """Return the document without this node, unless the node has resumed serving clients."""
