@@ -69,7 +69,7 @@ if TYPE_CHECKING:
         WrongType,
     )
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "AsyncClient",
