@@ -87,6 +87,16 @@ def test_cluster_continues_if_all_owners_are_rolled_back_without_adoption():
     check_restored(world)
 
 
+def test_group_continues_without_data_if_all_owners_are_emptied():
+    world, owners = cluster(SMALL)
+    write(world, b"lost", TRIMMED_WRITES)
+    for name in owners:
+        start_empty(world, name)
+    await_ready(world)
+    assert world.client("n1").get(b"lost").values == []
+    assert discarding_nodes(world) == {"n3"}
+
+
 def test_adopted_witness_supplies_the_writes_of_an_owner_without_an_image():
     world, _ = cluster(SMALL)
     world.kill("n2")
