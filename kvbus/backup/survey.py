@@ -41,6 +41,11 @@ class Survey:
         """The keyspaces in the newest topology, with their ``mode``, ``settings``, ``generation`` and ``rev_base``."""
         return cast("Mapping[str, Reply]", self._newest.get("keyspaces", {}))
 
+    def highest_rev_base(self, name: str) -> int:
+        """Return the highest ``rev_base`` that a keyspace of this name has, or had before it was dropped."""
+        bases = [base for dropped, base in self._newest.get("dropped", ()) if dropped == name]
+        return int(max([self.keyspaces.get(name, {}).get("rev_base", 0), *bases]))
+
     def capabilities(self, mode: str) -> Capabilities:
         """Return the capabilities of a mode that is in use."""
         return reported_capabilities(self._newest, mode)

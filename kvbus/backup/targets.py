@@ -103,7 +103,7 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
             fields["value_bytes"] = backup.value_bytes
         bases[name] = 0
         if _uses_rev_base(backup.mode, survey):
-            highest = max(backup.max_rev, 0 if existing is None else existing["rev_base"])
+            highest = max(backup.max_rev, survey.highest_rev_base(name))
             fields["rev_base"] = bases[name] = next_rev_base(highest, taken_at_ms, now_ms)
         if fields:
             reply = yield AdminRequest(next(iter(survey.replies)), "keyspace", {"name": name, **fields}, _DEADLINE_MS)

@@ -348,6 +348,17 @@ def test_revisions_keep_growing_if_a_restored_keyspace_is_dropped_and_added_agai
     assert ask(world, "n1", "put", ks="bank", key=b"k", value=b"v")["rev"] > revision
 
 
+@pytest.mark.parametrize("placement", ["keys", "tags"])
+def test_dropped_keyspace_is_restored_with_higher_revisions_after_any_number_of_restores(placement):
+    world = cluster(1)
+    entry, revision = replace(back_up(world)[0]["bank"], placement=placement), 0
+    for restores in (1, 2, 3):
+        assert ask(world, "n1", "admin.drop_keyspace", name="bank")["ok"]
+        for _ in range(restores):
+            assert prepare(world, entry).keyspaces["bank"]["rev_base"] > revision
+            revision = ask(world, "n1", "put", ks="bank", key=b"k", value=b"v")["rev"]
+
+
 def test_keyspace_that_is_replaced_during_the_backup_fails_it():
     world, replaced = cluster(1), []
     admin = world.open_plain_client("n1")
