@@ -20,7 +20,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test test-data test-nightly test-live test-all test-long lint docs soak mutants bench bench-storage lock clean
+.PHONY: help demo test test-data test-nightly test-live test-all test-long lint docs soak mutants mutate bench bench-storage lock clean
 
 help:
 	@echo "make demo           run three local nodes through a node failure and a network partition"
@@ -34,6 +34,7 @@ help:
 	@echo "make docs           build the documentation site in build/site"
 	@echo "make soak           simulate clusters under faults with fresh seeds for MINUTES=10"
 	@echo "make mutants        inject bugs and show which test catches each one"
+	@echo "make mutate         mutate the safety kernel (AREA=paxos, SINCE=main) and list the changes that no test notices"
 	@echo "make bench          run the cluster benchmarks"
 	@echo "make bench-storage  compare the storage engine with LevelDB, RocksDB, LMDB and SQLite (up to an hour)"
 	@echo "make lock           upgrade the dependencies in requirements.lock"
@@ -98,6 +99,10 @@ soak: $(RUNTIME)
 
 mutants: $(TOOLS)
 	@$(BIN)/python -m tests.mutants
+
+# A trial must take the same path through a test as the control run did, so the hash seed is fixed.
+mutate: $(TOOLS)
+	@PYTHONHASHSEED=0 $(BIN)/python -m tests.mutation $(AREA) $(SINCE:%=--since %) $(SAMPLE:%=--sample %) $(SEED:%=--seed %)
 
 bench: $(TOOLS)
 	@$(BIN)/python -m benchmarks

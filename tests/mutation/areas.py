@@ -1,0 +1,89 @@
+"""The safety kernel: the files in which a wrong decision can lose data, return a wrong result or admit a stranger."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Area(NamedTuple):
+    """A part of the kernel, and the test files and folders below ``tests/`` that must notice a mutation in it."""
+
+    files: tuple[str, ...]
+    tests: tuple[str, ...]
+
+
+def _in(folder: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{folder}/{name}.py" for name in names.split())
+
+
+AREAS = {
+    "paxos": Area(
+        files=("kvbus/cluster/paxos.py",),
+        tests=(
+            "unit/cluster",
+            "scripts",
+            *_in("sim/cluster", "test_concurrent_changes test_first_change"),
+            "sim/disks/test_topology_on_full_disks.py",
+        ),
+    ),
+    "raft": Area(
+        files=_in("kvbus/consensus", "group leader log quorum"),
+        tests=("unit/consensus", "unit/cp", "scripts", *_in("sim/cp", "test_cp_rebuild test_raft test_raft_faults")),
+    ),
+    "cp": Area(
+        files=(
+            *_in("modes/kvbus_modes/cp/requests", "direct_reader proposals read_index_reads transactions"),
+            "modes/kvbus_modes/cp/raft/entries.py",
+        ),
+        tests=(
+            "unit/cp",
+            "unit/core/test_transaction_order.py",
+            "conformance/test_modes.py",
+            *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans"),
+            *_in("sim/operations", "test_incr_ids test_touch test_transactions test_ttl"),
+            "sim/client/test_direct_gets.py",
+        ),
+    ),
+    "ap": Area(
+        files=(
+            *_in("modes/kvbus_modes/ap/versions", "context removals siblings"),
+            *_in("modes/kvbus_modes/ap/repair", "tombstone_gc two_rounds"),
+            *_in("modes/kvbus_modes/ap", "batch replica/ownership"),
+            "kvbus/core/quorum.py",
+        ),
+        tests=(
+            "unit/ap",
+            "unit/core/test_quorum.py",
+            "scripts",
+            *_in("sim/ap", "test_clock_pruning test_order test_quorums test_sloppy_quorum"),
+            *_in("sim/ap", "test_tombstone_gc test_versions"),
+            *_in("sim/operations", "test_touch test_ttl"),
+        ),
+    ),
+    "storage": Area(
+        files=_in("storage/kvbus_storage", "log/commit_log log/recovery lsm/manifest lsm/opening"),
+        tests=(
+            *_in("unit/storage", "test_background_sync test_carried_entries test_commit_log test_commits"),
+            *_in("unit/storage", "test_failed_fsync test_first_start test_log_base_errors test_lsm_corruption"),
+            *_in("unit/storage", "test_lsm_crash test_lsm_full_disk test_lsm_resource_limits test_lsm_segment_reuse"),
+            *_in("unit/storage", "test_manifest test_raft_log test_references test_truncated_segments"),
+        ),
+    ),
+    "identity": Area(
+        files=("kvbus/node/identity.py", "kvbus/wire/handshake.py", "kvbus/core/authorization.py"),
+        tests=(
+            *_in("unit/node", "test_adoption test_data_directory test_identity test_node"),
+            "unit/core/test_authorization.py",
+            "unit/wire/test_handshake.py",
+            *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
+        ),
+    ),
+    "client": Area(
+        files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
+        tests=(
+            *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
+            *_in("unit/client", "test_overload_retries test_per_key_order test_state_machine"),
+            *_in("sim/client", "test_lock test_lock_objects test_semaphores"),
+        ),
+    ),
+}
