@@ -1,0 +1,127 @@
+"""Every keyspace setting survives the file, ``check-config``, ``apply``, a switch, a dump, a backup and a restore."""
+
+import re
+import shlex
+
+import pytest
+from typer.main import get_command
+
+from kvbus.backup.manifest import Manifest
+from kvbus.backup.survey import survey_members
+from kvbus.backup.targets import Target, prepare_targets
+from kvbus.cli.cluster import keyspace as commands
+from kvbus.config.keyspace_plan import plan_keyspaces, setting_text
+from kvbus.config.loader import load_config
+from kvbus.config.schema import KeyspaceSection
+from kvbus.core.capabilities import BUILT_IN, CONSISTENCY_SETTINGS
+from kvbus.core.keyspace import Keyspace
+from kvbus.transfer.dump_info import Dumps, with_dump_info
+from kvbus.transfer.records import Record
+from tests.sim.backups import NOW_MS, back_up, perform
+from tests.sim.node_requests import ask
+from tests.sim.switches import cluster, served, switch
+
+EXAMPLES = {
+    "mode": "cp",
+    "placement": "tags",
+    "typed": True,
+    "value_bytes": 20_000,
+    "r": 1,
+    "w": 3,
+    "availability": "quorum",
+    "conflicts": "newest",
+}
+"""A value other than the default for each key of ``[keyspaces.NAME]``."""
+PERMANENT = ("placement", "typed")
+each_setting = pytest.mark.parametrize(("key", "value"), EXAMPLES.items())
+
+
+def reported(world):
+    return ask(world, "n1", "hello", v=1)["keyspaces"]
+
+
+def apply(world, name, settings):
+    for step in plan_keyspaces({name: KeyspaceSection(**settings)}, reported(world), BUILT_IN):
+        assert ask(world, "n1", "admin.keyspace", name=name, **step.settings)["ok"]
+        world.timeline.run(0.2)
+
+
+def requested_by(command_line, monkeypatch):
+    """Return the settings that a ``kvbus keyspace`` command would send."""
+    requests = []
+    monkeypatch.setattr(commands, "_request_change", lambda name, settings, *rest, is_new: requests.append(settings))
+    get_command(commands.app).main(shlex.split(command_line)[2:], standalone_mode=False)
+    return requests[0]
+
+
+@pytest.fixture(scope="module")
+def world():
+    """A cluster that has one keyspace for each example, which ``apply`` has added under the setting's name."""
+    world = cluster("ap", partitions=1, values={})
+    for key, value in EXAMPLES.items():
+        apply(world, key, {key: value})
+    world.timeline.run(3)
+    return world
+
+
+@pytest.fixture(scope="module")
+def backup(world):
+    manifest = Manifest(cluster="c", taken_at_ms=NOW_MS, is_point_in_time=True, keyspaces=back_up(world)[0])
+    return Manifest.decode(manifest.encode())
+
+
+def test_every_setting_has_an_example_that_is_not_its_default():
+    assert EXAMPLES.keys() == KeyspaceSection.model_fields.keys()
+    assert all(value != getattr(Keyspace(name="k"), key) for key, value in EXAMPLES.items())
+
+
+@each_setting
+def test_file_and_check_config_keep_the_setting(key, value, tmp_path):
+    file = tmp_path / "node.toml"
+    file.write_text(
+        '[node]\nname = "n1"\ndata_dir = "d"\n[cluster]\njoin = ["tcp://127.0.0.1:1"]\n'
+        f"[keyspaces.k]\n{setting_text(key, value)}\n"
+    )
+    config = load_config(file, {})
+    assert getattr(config.keyspaces["k"], key) == value
+    assert config.effective()["keyspaces"]["k"][key] == value
+
+
+@each_setting
+def test_apply_adds_a_keyspace_with_the_setting(world, key, value):
+    assert reported(world)[key][key] == value
+    assert plan_keyspaces({key: KeyspaceSection(**{key: value})}, reported(world), BUILT_IN) == []
+
+
+@pytest.mark.parametrize("key", [key for key in EXAMPLES if key not in ("mode", *PERMANENT)])
+def test_apply_changes_the_setting_and_resets_it(world, key):
+    apply(world, "default", {key: EXAMPLES[key]})
+    assert getattr(served(world), key) == EXAMPLES[key]
+    apply(world, "default", {})
+    assert served(world) == Keyspace(name="default")
+
+
+def test_switch_keeps_every_setting_that_does_not_belong_to_the_mode():
+    kept = {key: value for key, value in EXAMPLES.items() if key not in ("mode", *CONSISTENCY_SETTINGS)}
+    world = cluster("ap", partitions=1, values={}, **kept)
+    switch(world)
+    assert (served(world).mode, {key: getattr(served(world), key) for key in kept}) == ("cp", kept)
+
+
+@each_setting
+def test_dump_advises_a_command_that_adds_the_keyspace_with_the_setting(world, key, value, monkeypatch):
+    [[record]] = with_dump_info([[Record(b"key", ())]], reported(world))
+    dumps = Dumps()
+    dumps.add(record.info, names_keyspaces=True)
+    command_line = re.fullmatch(r"add it \((.*)\)", dumps.advice(key))[1]
+    assert requested_by(command_line, monkeypatch)[key] == value
+    if key not in ("mode", *PERMANENT):
+        options = command_line.removeprefix(f"kvbus keyspace add {key} --mode ap")
+        assert requested_by(f"kvbus keyspace set {key} {options}", monkeypatch)[key] == value
+
+
+@each_setting
+def test_restore_creates_the_keyspace_with_the_setting(world, backup, key, value):
+    targets = [Target(f"restored-{key}", key, backup.keyspaces[key])]
+    perform(world, prepare_targets(targets, perform(world, survey_members()), NOW_MS, NOW_MS))
+    assert reported(world)[f"restored-{key}"][key] == value
