@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from kvbus.core.keyspace_settings import non_default_settings
+
 FORMAT = 1
 TYPED_FORMAT = 2
 """The format of a backup with a typed keyspace. A reader of format 1 would restore its encoded values as plain ones."""
@@ -163,9 +165,7 @@ def backup_time_ms(name: str) -> int:
 def _keyspace(fields: Mapping[str, Any]) -> KeyspaceBackup:
     return KeyspaceBackup(
         mode=fields["mode"],
-        placement=fields.get("placement", "keys"),
-        typed=fields.get("typed", False),
-        value_bytes=fields.get("value_bytes", 0),
+        **non_default_settings(fields),
         settings=fields["settings"],
         max_rev=fields["max_rev"],
         is_degraded=fields["is_degraded"],

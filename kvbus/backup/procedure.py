@@ -24,6 +24,7 @@ from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.page import Page
+from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.errors import ClientError, Corrupt, NoQuorum, UnknownKeyspace, Unsupported
 
 _RETRY_SECONDS = 1.0
@@ -527,9 +528,7 @@ class Backup:
         is_restoring = name in self._restoring or any(part.has_marker for part in parts)
         return KeyspaceBackup(
             mode=keyspace["mode"],
-            placement=keyspace.get("placement", "keys"),
-            typed=keyspace.get("typed", False),
-            value_bytes=keyspace.get("value_bytes", 0),
+            **non_default_settings(keyspace),
             settings=keyspace["settings"],
             max_rev=max(keyspace["rev_base"], *(part.max_rev for part in parts)),
             is_degraded=is_restoring or any(part.is_stale for part in parts),

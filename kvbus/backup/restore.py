@@ -26,6 +26,7 @@ from kvbus.core.backup.marker import MARKER_KEY, Marker
 from kvbus.core.backup.page import Page
 from kvbus.core.capabilities import default_capabilities
 from kvbus.core.keyspace import MAX_VALUE_BYTES
+from kvbus.core.keyspace_settings import higher_limits, option_words
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, ReadOnly, TooLarge
@@ -248,9 +249,8 @@ class Restore:
         # Quorums that suited another replication factor are not worth recommending.
         is_portable = wanted == original and (self.manifest.replicas is not None or quorums_overlap(wanted, replicas))
         keys = [key for key in wanted if settings.get(key) != wanted[key] and (is_portable or key not in ("r", "w"))]
-        options = [f"--{key} {wanted[key]}" for key in keys]
-        if target.backup.value_bytes > _value_bytes(target, survey):
-            options.append(f"--value-bytes {target.backup.value_bytes}")
+        limits = higher_limits(target.backup, survey.keyspaces[name]) if name in survey.keyspaces else {}
+        options = option_words({key: wanted[key] for key in keys} | limits)
         if options:
             command = f"kvbus keyspace set {name} {' '.join(options)}"
             self.warn(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")

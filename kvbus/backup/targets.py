@@ -15,6 +15,7 @@ from kvbus.backup.steps import AdminRequest, Procedure, Sleep
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.capabilities import default_capabilities
+from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace
 
 _DEADLINE_MS = 15_000
@@ -93,14 +94,7 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
     bases: dict[str, int] = {}
     for name, _, backup in targets:
         existing = survey.keyspaces.get(name)
-        fields: dict[str, object] = {"mode": backup.mode, **backup.settings} if existing is None else {}
-        if existing is None and backup.placement != "keys":
-            fields["placement"] = backup.placement
-        if existing is None and backup.typed:
-            fields["typed"] = True
-            fields.pop("conflicts", None)
-        if existing is None and backup.value_bytes:
-            fields["value_bytes"] = backup.value_bytes
+        fields = _creation_fields(backup) if existing is None else {}
         bases[name] = 0
         if _uses_rev_base(backup.mode, survey):
             highest = max(backup.max_rev, survey.highest_rev_base(name))
@@ -115,6 +109,14 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
             f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again"
         )
     return survey
+
+
+def _creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
+    """Return the fields of the request that adds a keyspace with the settings in ``backup``."""
+    fields = {"mode": backup.mode, **backup.settings, **non_default_settings(backup)}
+    if backup.typed:
+        fields.pop("conflicts", None)
+    return fields
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:

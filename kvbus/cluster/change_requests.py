@@ -14,6 +14,7 @@ from typing import Any, cast
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.core.capabilities import BUILT_IN, Capabilities, match_mode
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace_settings import PERMANENT_SETTINGS, SettingValues
 from kvbus.core.links import Links
 from kvbus.core.operations import in_scope
 from kvbus.core.quorum import LEVELS, majority, mask_of
@@ -26,7 +27,6 @@ from kvbus.core.topology.features import (
     MODE_PREFIX,
     RAISE_REPLICAS,
     SWITCH_MODE,
-    SettingValues,
     gated_settings,
     how_to_get,
     is_allowed,
@@ -263,73 +263,59 @@ class ChangeRequests:
             raise BadRequest(f"{name} has been dropped; add it again with kvbus keyspace add")
         keyspaces = self._keyspaces_in(document)
         existing = keyspaces.get(name)
-        requested = _text(fields, "mode", "ap" if existing is None else existing.mode)
-        mode = match_mode(requested, dict.fromkeys([*self._installed_modes, *self._feature_gate.peer_modes()]))
-        if existing is not None and existing.mode != mode:
-            raise BadRequest(
-                f"{name} has mode {existing.mode}; switch it with: kvbus keyspace set {name} --mode {mode}"
-            )
+        mode = self._requested_mode(fields, existing)
         if document.switch is not None and document.switch.target.name == name:
             raise BadRequest(f"{name} is being switched to mode {document.switch.target.mode}; change it afterwards")
-        if _NAME.fullmatch(name) is None:
-            raise BadRequest(f"{name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
         base = existing or Keyspace(name=name, mode=mode, generation=document.generation_of(name))
-        names = {each.space: each.name for each in keyspaces.values() if each != existing}
-        if colliding := (names | _reserved_spaces(document)).get(base.space):
-            raise BadRequest(f"{name} has the same hash as {colliding}; choose another name")
+        _check_name(base, [each for each in keyspaces.values() if each != existing], document)
         if mode not in self._installed_modes or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
             self._feature_gate.require_mode(mode, self._installed_modes, document)
         capabilities = self._installed_modes[mode]
         if existing is None and capabilities.uses_rev_base:
             base = replace(base, rev_base=self._inherited_rev_base(name, fields, document))
-        if rejected := capabilities.rejected_settings(fields):
-            raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
-        keyspace = Keyspace(
-            name=name,
-            mode=mode,
-            r=_parse_quorum_size(fields, "r", base.r),
-            w=_parse_quorum_size(fields, "w", base.w),
-            availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
-            conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
-            generation=base.generation,
-        )
-        # Dropped keyspaces count too, because a mode keeps running after its last keyspace has been dropped.
-        is_first = mode not in [each.mode for each in keyspaces.values()] + document.retained_modes()
-        if is_first:
-            self._check_first_keyspace(mode, document)
-        elif all(each.mode != mode for each in keyspaces.values()) and self._has_unformed_groups(mode):
-            self._require_raft_members(document)
-        gated: dict[str, Any] = {
-            key: _gated_value(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
-        }
-        if gated["rev_base"] and not capabilities.uses_rev_base:
-            raise BadRequest(f"mode {mode} has no revisions; omit rev_base")
-        if gated["rev_base"] < base.rev_base:
-            raise BadRequest(f"rev_base is {base.rev_base} and cannot be lowered, because revisions must not repeat")
-        if existing is not None and gated["placement"] != existing.placement:
-            raise BadRequest(
-                f"{name} has placement {existing.placement}, which is permanent; copy its data with kvbus dump and load"
-            )
-        if gated["placement"] != "keys" and not capabilities.supports_placement:
-            raise Unsupported(f"mode {mode} supports only placement keys; omit placement")
-        if existing is not None and gated["typed"] != existing.typed:
-            raise BadRequest(
-                f"{name} is {'' if existing.typed else 'not '}typed, which is permanent; copy its data with kvbus dump "
-                "and load"
-            )
-        if gated["typed"] and not capabilities.supports_typed:
-            raise Unsupported(f"mode {mode} has no typed keyspaces; omit typed")
-        if gated["typed"] and "conflicts" in fields:
-            raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
-        after = changes.set_keyspace(document, replace(keyspace, **gated))
+        keyspace = _with_consistency_settings(base, fields, capabilities)
+        is_first = self._check_mode_can_serve(mode, keyspaces.values(), document)
+        keyspace = _with_gated_settings(keyspace, base, fields)
+        _check_rev_base(keyspace, base, capabilities)
+        if existing is not None:
+            _check_permanent_settings(keyspace, existing)
+        _check_mode_supports(keyspace, fields, capabilities)
+        after = changes.set_keyspace(document, keyspace)
         if not (is_first or capabilities.opens_keyspaces or after is document):
             raise Unsupported(f"mode {mode} is in use and cannot add or change keyspaces at run time; use another mode")
+        self._require_new_features(document, after, fields)
+        return after
+
+    def _requested_mode(self, fields: Mapping[str, object], existing: Keyspace | None) -> str:
+        """Return the mode that a request names. Only a switch can change the mode of an existing keyspace."""
+        requested = _text(fields, "mode", "ap" if existing is None else existing.mode)
+        mode = match_mode(requested, dict.fromkeys([*self._installed_modes, *self._feature_gate.peer_modes()]))
+        if existing is not None and existing.mode != mode:
+            name = existing.name
+            raise BadRequest(
+                f"{name} has mode {existing.mode}; switch it with: kvbus keyspace set {name} --mode {mode}"
+            )
+        return mode
+
+    def _check_mode_can_serve(self, mode: str, keyspaces: Collection[Keyspace], document: Document) -> bool:
+        """Check that the members can serve a keyspace of ``mode`` now. Return whether they must start the mode."""
+        if any(each.mode == mode for each in keyspaces):
+            return False
+        # A mode keeps running after its last keyspace has been dropped.
+        is_first = mode not in document.retained_modes()
+        if is_first:
+            self._check_first_keyspace(mode, document)
+        elif self._has_unformed_groups(mode):
+            self._require_raft_members(document)
+        return is_first
+
+    def _require_new_features(self, document: Document, after: Document, fields: Mapping[str, object]) -> None:
+        """Check that all members support the features that a keyspace's settings add to the document."""
         for feature in after.features:
             # Every release that can drop keyspaces supports ``rev_base``, so reusing a name needs only a majority.
             is_implied = feature == "rev_base" and "rev_base" not in fields and DROP_KEYSPACE in document.features
             if feature not in document.features and not is_implied:
                 self._feature_gate.require_connected(feature, document)
-        return after
 
     def _switch_step(self, name: str, fields: Mapping[str, object]) -> ChangeFunction:
         """Return a step of a switch. ``generation`` is that of the source for ``prepare``, and else of the target."""
@@ -472,6 +458,59 @@ def _reserved_spaces(document: Document) -> dict[int, str]:
     """Return the names of the dropped keyspaces and of a switch's target, by their numbers in engine keys."""
     target = {document.switch.target.space: document.switch.target.name} if document.switch else {}
     return {each.space: each.name for each in document.dropped} | target
+
+
+def _check_name(keyspace: Keyspace, others: Collection[Keyspace], document: Document) -> None:
+    if _NAME.fullmatch(keyspace.name) is None:
+        raise BadRequest(f"{keyspace.name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
+    if colliding := ({each.space: each.name for each in others} | _reserved_spaces(document)).get(keyspace.space):
+        raise BadRequest(f"{keyspace.name} has the same hash as {colliding}; choose another name")
+
+
+def _with_consistency_settings(base: Keyspace, fields: Mapping[str, object], capabilities: Capabilities) -> Keyspace:
+    """Return a keyspace with the requested consistency settings, or else with those of ``base``."""
+    if rejected := capabilities.rejected_settings(fields):
+        raise BadRequest(f"{capabilities.describe_settings(base.mode)}; omit {', '.join(rejected)}")
+    return Keyspace(
+        name=base.name,
+        mode=base.mode,
+        r=_parse_quorum_size(fields, "r", base.r),
+        w=_parse_quorum_size(fields, "w", base.w),
+        availability=_one_of(_AVAILABILITIES, fields, "availability", base.availability),
+        conflicts=_one_of(_CONFLICTS, fields, "conflicts", base.conflicts),
+        generation=base.generation,
+    )
+
+
+def _with_gated_settings(keyspace: Keyspace, base: Keyspace, fields: Mapping[str, object]) -> Keyspace:
+    """Return ``keyspace`` with the requested values of the gated settings, or else with those of ``base``."""
+    gated: dict[str, Any] = {
+        key: _gated_value(values, fields, key, getattr(base, key)) for key, values in gated_settings().items()
+    }
+    return replace(keyspace, **gated)
+
+
+def _check_rev_base(keyspace: Keyspace, base: Keyspace, capabilities: Capabilities) -> None:
+    if keyspace.rev_base and not capabilities.uses_rev_base:
+        raise BadRequest(f"mode {keyspace.mode} has no revisions; omit rev_base")
+    if keyspace.rev_base < base.rev_base:
+        raise BadRequest(f"rev_base is {base.rev_base} and cannot be lowered, because revisions must not repeat")
+
+
+def _check_permanent_settings(keyspace: Keyspace, existing: Keyspace) -> None:
+    for key in PERMANENT_SETTINGS:
+        if (value := getattr(existing, key)) != getattr(keyspace, key):
+            state = f"is {'' if value else 'not '}{key}" if isinstance(value, bool) else f"has {key} {value}"
+            raise BadRequest(f"{existing.name} {state}, which is permanent; copy its data with kvbus dump and load")
+
+
+def _check_mode_supports(keyspace: Keyspace, fields: Mapping[str, object], capabilities: Capabilities) -> None:
+    if keyspace.placement != "keys" and not capabilities.supports_placement:
+        raise Unsupported(f"mode {keyspace.mode} supports only placement keys; omit placement")
+    if keyspace.typed and not capabilities.supports_typed:
+        raise Unsupported(f"mode {keyspace.mode} has no typed keyspaces; omit typed")
+    if keyspace.typed and "conflicts" in fields:
+        raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
 
 
 def _text(fields: Mapping[str, object], name: str, default: str | None = None) -> str:

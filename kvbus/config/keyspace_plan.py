@@ -11,13 +11,13 @@ from typing import Literal, NamedTuple
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, Capabilities
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace_settings import LIMIT_SETTINGS, PERMANENT_SETTINGS
 from kvbus.errors import ConfigError
 
 Settings = Mapping[str, object]
 """A keyspace's settings by name, as in the reply to ``hello``."""
 
 _DEFAULTS = Keyspace(name="")
-_PERMANENT = ("placement", "typed")
 _QUORUMS = ("r", "w")
 
 
@@ -102,7 +102,7 @@ def _problems(
         )
     is_typed = bool(settings.get("typed", (existing or {}).get("typed")))
     yield from (f"{key}: {problem}" for key, problem in section.unsupported(mode, capabilities, is_typed=is_typed))
-    for key in _PERMANENT:
+    for key in PERMANENT_SETTINGS:
         if existing is not None and key in settings and settings[key] != (value := _value(existing, key)):
             yield (
                 f"{key}: the keyspace has {setting_text(key, value)}, which is permanent; write that in the file, or "
@@ -119,7 +119,7 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
     if existing is None:
         return [Step("add", name, {"mode": settings["mode"], **unusual}, {})]
     is_switch = settings["mode"] != existing["mode"]
-    changeable = ("value_bytes",) if is_switch else (*capabilities.settings, "value_bytes")
+    changeable = LIMIT_SETTINGS if is_switch else (*capabilities.settings, *LIMIT_SETTINGS)
     changed = {key: accepted[key] for key in changeable if key in accepted and _differs(existing, key, accepted[key])}
     steps = [Step("set", name, changed, {key: _value(existing, key) for key in changed})] if changed else []
     if is_switch:

@@ -13,6 +13,7 @@ from pathlib import Path
 from kvbus.config.node_config import Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
 from kvbus.core.keyspace import Keyspace, space_of
+from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.table import load_bounds
 from kvbus.core.topology import Member
@@ -247,9 +248,7 @@ class _Validator:
                 w=section.w or min(_DEFAULT_QUORUM, total),
                 availability=section.availability,
                 conflicts=section.conflicts,
-                placement=section.placement,
-                typed=section.typed,
-                value_bytes=section.value_bytes,
+                **non_default_settings(section),
             )
         return keyspaces
 

@@ -10,6 +10,7 @@ from itertools import islice, product
 
 from kvbus.config.schema import MemberEntry
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace_settings import PERMANENT_SETTINGS, non_default_settings
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError
@@ -184,9 +185,8 @@ class NodeConfig:
             "keyspaces": {
                 name: {
                     "mode": keyspace.mode,
-                    "placement": keyspace.placement,
-                    "typed": keyspace.typed,
-                    **({"value_bytes": keyspace.value_bytes} if keyspace.value_bytes else {}),
+                    **{key: getattr(keyspace, key) for key in PERMANENT_SETTINGS},
+                    **non_default_settings(keyspace),
                     **{key: getattr(keyspace, key) for key in mode_capabilities(keyspace.mode).settings},
                 }
                 for name, keyspace in self.keyspaces.items()

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from kvbus.config.node_config import NodeConfig
 from kvbus.config.schema import ClusterSection
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace_settings import LIMIT_SETTINGS, option_words
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.plugins import mode_capabilities
@@ -115,10 +116,10 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
         if document.generation_of(name) and not is_current:
             # The section may describe an earlier generation of the keyspace.
             continue
-        for key in (*mode_capabilities(keyspace.mode).settings, "value_bytes"):
+        for key in (*mode_capabilities(keyspace.mode).settings, *LIMIT_SETTINGS):
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
-            advice = f"run kvbus keyspace set {name} --{key.replace('_', '-')} {value}"
-            if was_reset := is_current and key != "value_bytes" and _was_reset(keyspace, stored[name], key):
+            advice = f"run kvbus keyspace set {name} {' '.join(option_words({key: value}))}"
+            if was_reset := is_current and key not in LIMIT_SETTINGS and _was_reset(keyspace, stored[name], key):
                 advice = f"a switch of modes resets this setting; {advice}"
             yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice, was_reset)
 

@@ -10,6 +10,7 @@ from typing import cast
 
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.keyspace_settings import SETTINGS, higher_limits, option_words
 from kvbus.system.shell_quoting import shell_word
 from kvbus.transfer.records import DumpInfo, Record, Settings
 
@@ -37,7 +38,7 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
-    names: tuple[str, ...] = ("mode", "placement", "typed", "value_bytes", "n", "rev_base")
+    names: tuple[str, ...] = ("mode", *SETTINGS, "n", "rev_base")
     names += default_capabilities(str(reported["mode"])).settings
     return cast("Settings", {name: reported[name] for name in names if name in reported})
 
@@ -85,14 +86,9 @@ class Dumps:
         replicas = settings.get("n")
         usual = Keyspace(name=DEFAULT_KEYSPACE).with_replicas(replicas if isinstance(replicas, int) else 3)
         changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
-        options = [
-            f"--{name.replace('_', '-')} {shell_word(str(settings[name]))}"
-            for name in ("mode", "placement", "value_bytes", *changed)
-            if name in settings
-        ]
-        if "typed" in settings:
-            options.append("--typed")
-        return f"add it ({' '.join([command, *options])})"
+        names = ("mode", *SETTINGS, *changed)
+        options = option_words({name: settings[name] for name in names if name in settings})
+        return f"add it ({' '.join([command, *map(shell_word, options)])})"
 
     def notices(self, cluster: Keyspaces, default: str, records_read: int) -> Iterator[str]:
         """Yield a message for each property of the dumped data that the load did not keep."""
@@ -105,11 +101,10 @@ class Dumps:
                 )
             if name in cluster and "typed" in source and not cluster[name].get("typed"):
                 yield f"the keys come from a typed keyspace, but {name} is not typed, so it cannot hold sets and maps"
-            limit = source.get("value_bytes")
-            if name in cluster and isinstance(limit, int) and limit > cast("int", cluster[name].get("value_bytes", 0)):
+            for key, limit in higher_limits(source, cluster.get(name, source)).items():
                 yield (
-                    f"the keys come from a keyspace that allows values of {limit} bytes; to allow the same in {name}, "
-                    f"run: kvbus keyspace set {shell_word(name)} --value-bytes {limit}"
+                    f"the keys come from a keyspace with {key} = {limit}; to set the same in {name}, run: "
+                    f"kvbus keyspace set {shell_word(name)} {' '.join(option_words({key: limit}))}"
                 )
             if name not in cluster:
                 yield f"the dump also has the keyspace {name}, which this cluster lacks; {self.advice(name)}"

@@ -17,6 +17,7 @@ from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say, table
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import MAX_VALUE_BYTES
+from kvbus.core.keyspace_settings import SETTINGS, non_default_settings
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
 app = typer.Typer(help="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
@@ -108,12 +109,8 @@ def add(
         "w": _quorum(w),
         "availability": availability,
         "conflicts": conflicts,
-        "value_bytes": value_bytes or None,
+        **non_default_settings({"placement": placement, "typed": typed, "value_bytes": value_bytes}),
     }
-    if placement != "keys":  # Older nodes reject the field.
-        settings["placement"] = placement
-    if typed:
-        settings["typed"] = True
     _request_change(name, settings, cluster, output, is_new=True)
 
 
@@ -147,13 +144,14 @@ def change(
     Settings that you omit keep their current values. A switch to AP begins with the default consistency settings.
     """
     settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
+    limits = {"value_bytes": value_bytes}
     if mode is None:
         if siblings is not None or preview:
             raise typer.BadParameter("--siblings and --preview apply only to a switch; add --mode, or omit them")
-        _request_change(name, {**settings, "value_bytes": value_bytes}, cluster, output, is_new=False)
+        _request_change(name, {**settings, **limits}, cluster, output, is_new=False)
         return
-    if value_bytes is not None:
-        raise typer.BadParameter("a switch keeps the value limit; set --value-bytes with a command of its own")
+    if options := [SETTINGS[key].option for key, limit in limits.items() if limit is not None]:
+        raise typer.BadParameter(f"a switch keeps the limits; set {' and '.join(options)} with a command of its own")
     from kvbus.cli.cluster.switch import switch_keyspace
 
     mode, given = match_mode(mode, BUILT_IN), {key: value for key, value in settings.items() if value is not None}

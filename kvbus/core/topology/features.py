@@ -2,7 +2,7 @@
 
 An entry in ``FEATURES`` makes a node announce the feature to its peers. The node rejects the feature's operations and
 settings until the other members have announced the feature too. The features of operations come from
-:mod:`kvbus.core.operations`.
+:mod:`kvbus.core.operations`, and those of settings from :mod:`kvbus.core.keyspace_settings`.
 """
 
 from __future__ import annotations
@@ -11,11 +11,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from kvbus.core.capabilities import BUILT_IN
-from kvbus.core.keyspace import MAX_VALUE_BYTES, Keyspace
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace_settings import SETTINGS, SettingValues
 from kvbus.core.operations import OPERATIONS, OPTIONS
-from kvbus.core.placement.tags import PLACEMENTS
-
-SettingValues = tuple[str, ...] | tuple[bool, ...] | range
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -80,9 +78,7 @@ FEATURES: dict[str, Feature] = {
     FRAGMENTS: Feature(),
     SORTED_LOADS: Feature(),
     WATCH_RELAY: Feature(),
-    "placement": Feature(settings={"placement": PLACEMENTS}),
-    "typed": Feature(operations=_gated_kinds("typed"), settings={"typed": (False, True)}),
-    "value_bytes": Feature(settings={"value_bytes": range(MAX_VALUE_BYTES + 1)}),
+    **{name: Feature(operations=_gated_kinds(name), settings={name: each.values}) for name, each in SETTINGS.items()},
     CANCEL_LEAVE: Feature(),
     RAISE_REPLICAS: Feature(),
     DROP_KEYSPACE: Feature(),

@@ -13,6 +13,7 @@ from typing import cast
 
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
+from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.core.operations import in_scope
 from kvbus.core.pacing import WorkKind
 from kvbus.core.request import Call, NodeRequest
@@ -127,8 +128,7 @@ class BackupHandler:
         return {
             "mode": keyspace.mode,
             "placement": keyspace.placement,
-            **({"typed": True} if keyspace.typed else {}),
-            **({"value_bytes": keyspace.value_bytes} if keyspace.value_bytes else {}),
+            **non_default_settings(keyspace),
             "settings": settings,
             "generation": keyspace.generation,
             "rev_base": keyspace.rev_base,

@@ -1,5 +1,6 @@
 """Every keyspace setting survives the file, ``check-config``, ``apply``, a switch, a dump, a backup and a restore."""
 
+import json
 import re
 import shlex
 
@@ -16,7 +17,7 @@ from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import BUILT_IN, CONSISTENCY_SETTINGS
 from kvbus.core.keyspace import Keyspace
 from kvbus.transfer.dump_info import Dumps, with_dump_info
-from kvbus.transfer.records import Record
+from kvbus.transfer.records import Number, Record, Version, record_line, record_of
 from tests.sim.backups import NOW_MS, back_up, perform
 from tests.sim.node_requests import ask
 from tests.sim.switches import cluster, served, switch
@@ -110,9 +111,9 @@ def test_switch_keeps_every_setting_that_does_not_belong_to_the_mode():
 
 @each_setting
 def test_dump_advises_a_command_that_adds_the_keyspace_with_the_setting(world, key, value, monkeypatch):
-    [[record]] = with_dump_info([[Record(b"key", ())]], reported(world))
+    [[record]] = with_dump_info([[Record(b"key", (Version(b"value", None),))]], reported(world))
     dumps = Dumps()
-    dumps.add(record.info, names_keyspaces=True)
+    dumps.add(record_of(json.loads(record_line(record), parse_int=Number)).info, names_keyspaces=True)
     command_line = re.fullmatch(r"add it \((.*)\)", dumps.advice(key))[1]
     assert requested_by(command_line, monkeypatch)[key] == value
     if key not in ("mode", *PERMANENT):
