@@ -172,7 +172,7 @@ class LivenessScenario:
         """Replace or force-remove the victim. Return the reason if the cluster does not become stable."""
         world, victim = self._world, self._victim
         world.log_event("operator", f"remedy: {remedy}")
-        if victim in world.members():
+        if self._is_victim_listed():
             if remedy == "replace" or self._exceptions.forbids_removal():
                 self._fault.end()
                 world.kill(victim)
@@ -197,9 +197,14 @@ class LivenessScenario:
                 client.admin("leave", {"name": self._victim, "lost": True})
             except ClientError as error:
                 refusal = str(error)
-            if self._victim not in self._world.members():
+            if not self._is_victim_listed():
                 return ""
         return refusal
+
+    def _is_victim_listed(self) -> bool:
+        """Return whether an operator still sees the victim as a member. Only the victim may know that it has left."""
+        topologies = [self._world.processes[name].topology for name in self._healthy()] or [self._world.topology]
+        return max(topologies, key=lambda each: each.epoch).state.named(self._victim) is not None
 
     def _unready(
         self, names: list[str], is_excused: Callable[[str, str], bool] = lambda name, reason: False
