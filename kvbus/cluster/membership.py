@@ -7,7 +7,7 @@ interruption. The node proposes these changes itself:
 - It takes ownership of the partitions that it has copied, if their quorums allow it (see :mod:`.growth`).
 - It finishes the moves for which it has all data.
 - It completes the adoption of a restored cluster, once it has met all members.
-- It leaves the cluster when it is being decommissioned and holds no more data.
+- It leaves the cluster when it is being decommissioned and holds no more data (see :mod:`.departure`).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from math import ceil, inf
 from random import Random
 
 from kvbus.cluster.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
+from kvbus.cluster.departure import Departure, Stage
 from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, Report, decode_report, local_report, query_frame
 from kvbus.cluster.gossip import GOSSIP_JOB
 from kvbus.cluster.growth import adds_replica, keeps_quorums
@@ -34,7 +35,7 @@ from kvbus.cluster.paxos import (
 )
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.self_removal import SelfRemoval
-from kvbus.core.quorum import majority, mask_of
+from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
@@ -141,10 +142,14 @@ class Membership:
         self._is_proposing = False
         self._report_progress_at = inf
         self._rebalance_estimate = RebalanceEstimate()
+        self._departure = Departure(context.me, paxos, context.links)
         # The time at which a step is needed even if no input arrives.
-        self.poll_at = inf
-        # Whether clients are rejected and must use other nodes, because this node is about to leave.
-        self.is_draining = False
+        self.poll_at = -inf if self.is_draining else inf
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether clients are rejected and must use other nodes, because this node is about to leave or has left."""
+        return self._departure.stage is not Stage.SERVING
 
     def step(self, tick: Tick, out: Effects) -> None:
         """Handle the tick's topology frames and timers. A newer document updates the node's topology in place."""
@@ -176,6 +181,7 @@ class Membership:
         removals: list[ForceRemoval | SelfRemoval] = [*self._force_removals.values(), *self._self_removals.values()]
         self.poll_at = min([self.poll_at, *(removal.poll_at for removal in removals)])
         self._apply_and_announce(out)
+        self._departure.update()
         if self._waits_for_requests():
             self.poll_at = min(self.poll_at, tick.now + _DRAIN_POLL_SECONDS)
         if self.poll_at < inf:
@@ -446,7 +452,6 @@ class Membership:
         self._readiness.record_document(document, self._paxos.state.voter)
         self._topology.update(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
-        self.is_draining = self.is_draining and document.entries[self._me].is_leaving
         out.topology_changed = True
         out.trace("topology", epoch=document.epoch, moves=len(document.moves))
         if document.entries[self._me].is_gone:
@@ -470,7 +475,6 @@ class Membership:
         if document.epoch > self._topology.epoch:
             # The modes still report their progress under an older document.
             return
-        self.is_draining = self.is_draining and self._can_leave(document)
         if len(document.entries) > self._member_count:
             self._member_count = len(document.entries)
             self._joins_end_at = now + _JOIN_WINDOW_SECONDS if changes.has_uneven_racks(document) else now
@@ -524,34 +528,14 @@ class Membership:
         copied = self._keeping_quorums(copied) if copied and now >= self._joins_end_at else []
         if finished or copied:
             return partial(self._advance_moves, document.epoch, finished, copied)
-        if entry.is_leaving and all(mode.holds_nothing() for mode in modes):
-            if changes.finish_decommission(document, me) is document or not self._can_leave(document):
-                return None
-            # Stop accepting requests and finish those in flight first. The node's links close when it leaves, which
-            # would abort them.
-            self.is_draining = True
-            if not any(mode.pending() for mode in modes):
-                return self._finish_decommission
+        if entry.is_leaving and all(mode.holds_nothing() for mode in modes) and self._departure.begin():
+            # Finish the requests in flight first. The node's links close when it leaves, which would abort them.
+            return None if any(mode.pending() for mode in modes) else self._departure.apply
         return None
 
     def _waits_for_requests(self) -> bool:
         """Return whether this node has closed to clients, but has yet to propose its departure."""
-        return self.is_draining and not (self._is_proposing or self._paxos.state.document.entries[self._me].is_gone)
-
-    def _can_leave(self, document: Document) -> bool:
-        """Return whether enough voters are reachable to decide this node's departure, or may have decided it already.
-
-        A node that cannot leave keeps serving clients, because they may be unable to reach another node. A node that
-        may have left must not accept writes, because it could not hand them off.
-        """
-        if document.entries[self._me].is_gone or self._paxos.has_undecided_proposal():
-            return True
-        voters = mask_of(document.voters())
-        return (voters & self._links.reachable()).bit_count() >= majority(voters)
-
-    def _finish_decommission(self, document: Document) -> Document:
-        """Return the document without this node, unless the node has resumed serving clients."""
-        return changes.finish_decommission(document, self._me) if self.is_draining else document
+        return self._departure.stage is Stage.DRAINING and not self._is_proposing
 
     def _advance_moves(
         self, checked_epoch: int, finished: Sequence[int], copied: Sequence[int], document: Document

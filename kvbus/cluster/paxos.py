@@ -62,7 +62,8 @@ NO_BALLOT: Ballot = (0, 0)
 class PaxosState:
     """A node's durable Paxos state: the newest chosen document and the acceptor state for the next epoch.
 
-    ``voter`` is the id of this state. A data directory that has lost the state starts again under a new id.
+    ``voter`` is the id of this state. A data directory that has lost the state starts again under a new id. On a node
+    that is no acceptor, ``value`` is the node's proposal to end its decommission, if it has sent one.
     """
 
     document: Document
@@ -143,10 +144,6 @@ class Paxos:
     def is_unchanged(self) -> bool:
         """Return whether this node has the first document, and neither proposes nor has accepted another one."""
         return self.state.document.epoch == FIRST_EPOCH and self.state.value is None and self._phase == _IDLE
-
-    def has_undecided_proposal(self) -> bool:
-        """Return whether voters may have accepted this node's proposal for the next document."""
-        return self._proposed_in_epoch == self.state.document.epoch
 
     def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
@@ -267,8 +264,21 @@ class Paxos:
             return
         if self._highest_accepted[1] is None:
             self.state.document.check_successor(self._proposed)
+            if not self._store_departure(self._proposed):
+                self._phase = _IDLE
+                return
             self._proposed_for, self._proposed_in_epoch = self.changes[0], self.state.document.epoch
         self._broadcast(ACCEPT, {"document": json.loads(self._proposed.encode())}, send)
+
+    def _store_departure(self, proposal: Document) -> bool:
+        """Store a proposal by which this node ends its decommission. Return False if the write fails.
+
+        The voters may decide the proposal without this node's knowledge, even after the node has restarted.
+        """
+        entry = proposal.entries[self._me]
+        if not (entry.is_leaving and entry.is_gone) or self._me in self.state.document.voters():
+            return True
+        return self._persist(replace(self.state, promised=self._ballot, accepted=self._ballot, value=proposal))
 
     def _has_quorum(self) -> bool:
         document = self.state.document
