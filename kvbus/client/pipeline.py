@@ -29,7 +29,7 @@ R = TypeVar("R")
 class _Piped(Operation):
     """An operation in a pipeline. After the pipeline has run, only its ticket refers to it."""
 
-    __slots__ = ("__weakref__",)
+    __slots__ = ("__weakref__", "caller")
 
 
 class Ticket(Generic[R]):
@@ -162,5 +162,6 @@ class Pipeline:
             replies.track(failures[0][0], self._unread)
 
     def _add(self, operation: _Piped) -> Ticket[Any]:
+        operation.caller = self
         self._operations.append(operation)
         return Ticket(operation, self._replies)

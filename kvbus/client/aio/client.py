@@ -656,6 +656,7 @@ class AsyncClient(DefaultOptions):
             self._bind(loop)
         future: ReplyFuture[Any] = ReplyFuture(loop=loop)
         operation.future = future
+        operation.caller = asyncio.current_task(loop) or loop
         full = self._call_order.submit(operation)
         if not self._flush_scheduled:
             self._schedule_flush(loop)
@@ -671,6 +672,9 @@ class AsyncClient(DefaultOptions):
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
+        caller = asyncio.current_task(loop) or loop
+        for operation in operations:
+            operation.caller = caller
         chunks = [operations[start : start + CHUNK] for start in range(0, len(operations), CHUNK)]
         futures = [shared_future(loop, chunk) for chunk in chunks]
         call_order, later = self._call_order, operations[CHUNK:]

@@ -61,7 +61,7 @@ class ReplyFuture(_SteppableFuture[T], Coroutine[Any, Any, T]):
 class FutureOperation(Operation):
     """An operation that has its own future."""
 
-    __slots__ = ("future",)
+    __slots__ = ("caller", "future")
 
     future: asyncio.Future[Outcome]
 
@@ -89,7 +89,7 @@ class PendingBatch:
 class BatchOperation(Operation):
     """An operation that belongs to a batch with a shared future."""
 
-    __slots__ = ("batch",)
+    __slots__ = ("batch", "caller")
 
     batch: PendingBatch
 

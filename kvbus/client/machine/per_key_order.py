@@ -97,7 +97,8 @@ class KeyOrders:
     def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
         """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
 
-        If ``takes_gets``, the frame also takes the gets that its puts can answer.
+        If ``takes_gets``, the frame also takes the gets that its puts can answer. Such a get is sent after all if
+        the puts have an unknown outcome. It must not see a later put of its own caller then, so that put stays behind.
         """
         first = frame.operations[0]
         order = self._orders[first.params.keyspace]
@@ -105,13 +106,16 @@ class KeyOrders:
             return
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for put in list(frame.operations):
-            key, last = put.key or b"", put
+            key, last, readers = put.key or b"", put, set[object]()
             while (following := order.next(key)) is not None and not following.alone and following.deadline <= latest:
                 if following.kind == "get":
                     if not (takes_gets and following.deadline >= first.deadline and can_answer(last, following)):
                         break
                     frame.gets = frame.gets or {}
                     frame.gets.setdefault(last, []).append(order.begin(key))
+                    readers.add(following.caller or following)
+                elif following.caller in readers:
+                    break
                 elif following.kind == "put" and following.params == first.params and frame.has_room(batch_keys):
                     frame.add(last := order.begin(key))
                 else:

@@ -10,7 +10,17 @@ from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Outcome, retry_after_ms
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.operations import WRITES
-from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, TooLarge
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    NoQuorum,
+    Overloaded,
+    ReadOnly,
+    ShuttingDown,
+    StaleEpoch,
+    TooLarge,
+    Unsupported,
+)
 
 MAX_TRIES = 4
 AVOID_SECONDS = 1.0
@@ -19,6 +29,8 @@ _MIN_SHARE_IN_OVERLOAD, _MIN_SHARE_IN_BURST = 0.5, 0.25
 """With less of its deadline left, a retry risks turning a refusal into a timeout."""
 _TO_CONNECT_SECONDS = 0.2
 """The delay before the last attempt, which leaves time to discover other nodes and connect to them."""
+_REFUSALS_OF_CONTENT = (BadRequest, TooLarge, Unsupported)
+"""The errors with which one operation can make a node refuse a whole request."""
 
 
 class RetryPolicy:
@@ -42,7 +54,7 @@ class RetryPolicy:
         operation.due = now
         if not error.definite:
             return False
-        if is_batched and isinstance(error, BadRequest | TooLarge):
+        if is_batched and isinstance(error, _REFUSALS_OF_CONTENT):
             # Retry the operation outside the batch. The node may have rejected the batch because of another operation,
             # or the reply may have had no room for this operation's result.
             operation.alone = True

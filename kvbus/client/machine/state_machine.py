@@ -402,7 +402,14 @@ class ClientMachine:
         if unsent:
             self._waiting[:0] = unsent
         for frame, message in too_large:
-            self._end_frame(frame, [TooLarge(message) for _ in frame.operations], (), now)
+            self._end_oversized_frame(frame, message, now)
+
+    def _end_oversized_frame(self, frame: Frame, message: str, now: float) -> None:
+        """Fail an operation that no request can hold. The operations of a batch are first tried one by one."""
+        retries = dict.fromkeys(frame.operations if len(frame.operations) > 1 else ())
+        for operation in retries:
+            operation.alone, operation.due = True, now
+        self._end_frame(frame, [TooLarge(message) for _ in frame.operations], retries, now)
 
     def _route_increment(self, increment: Operation, request_id: int, preferred: str, now: float) -> str:
         """Return the node that has the key's previous increment in flight, or else ``preferred``.

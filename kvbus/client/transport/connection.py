@@ -190,6 +190,9 @@ class DealerConnection:
         except OSError as error:
             # ZeroMQ has just closed the descriptor, or a sandbox has no such option.
             return error.errno == EBADF
+        if len(info) < _STATE_AND_SILENCE_MS.size:
+            # An emulator such as QEMU returns only the first bytes.
+            return False
         state, silence_ms = _STATE_AND_SILENCE_MS.unpack(info)
         return bool(state != _ESTABLISHED or silence_ms >= STALE_SECONDS * 1000)
 

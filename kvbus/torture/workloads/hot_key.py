@@ -15,14 +15,14 @@ from kvbus.torture.workloads.script import Runner, Script, ScriptOperation
 
 _KEY = b"hot-key"
 _DEADLINE_MS = 4000
-_CLIENTS, _CALLS_PER_BURST = 2, 4
+_CLIENTS, _TASKS, _CALLS_PER_BURST = 2, 3, 4
 _BURSTS_PER_SECOND = 2.0
 _GAP_SECONDS, _REPLY_DELAY_SECONDS = 0.01, 0.04
 """One client's replies are slow, so that the other overwrites its puts while they are still in flight."""
 
 
 class HotKey:
-    """Checks that each get returns the latest value, at its revision, in the order of its client's calls.
+    """Checks that each get returns the latest value, at its revision, in the order of its task's calls.
 
     Every put has its own value. The verdict counts the gets that were answered without a request.
     """
@@ -58,7 +58,8 @@ class HotKey:
         self._calls += 1
         shell = self._shells[client]
         number, known_rev = self._calls, self._latest_rev
-        value = b"%d/%d" % (client, number) if self._rng.random() < 0.5 else None
+        task = b"%d.%d" % (client, number % _TASKS)
+        value = b"%b/%d" % (task, number) if self._rng.random() < 0.5 else None
         operation = (
             requests.get(ScriptOperation, self._params, _KEY, {})
             if value is None
@@ -71,12 +72,12 @@ class HotKey:
             elif isinstance(outcome, GetReply):
                 self._observe(outcome.value or b"", outcome.rev or 0, known_rev)
                 writer, _, later = (outcome.value or b"").partition(b"/")
-                if writer == b"%d" % client and int(later) > number:
-                    self._violations.append(f"call {number} read {outcome.value!r}, which its client put later")
+                if writer == task and int(later) > number:
+                    self._violations.append(f"call {number} read {outcome.value!r}, which its task put later")
             elif isinstance(outcome, ClientError) and outcome.definite and value is not None:
                 self._refused.append(value)
 
-        operation.resume = check
+        operation.resume, operation.caller = check, task
         shell.submit(operation)
 
     def _observe(self, value: bytes, rev: int, known_rev: int) -> None:

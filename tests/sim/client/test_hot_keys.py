@@ -1,5 +1,7 @@
 """A get that is queued behind a put takes that put's value, with the reply that a request would have brought."""
 
+import asyncio
+
 import pytest
 
 from kvbus.errors import RequestTimeout, TooLarge
@@ -42,18 +44,20 @@ class Observed:
         if (op := decode_map(body)["op"]) in ("put", "mput", "get", "mget"):
             self.sent.append(op)
 
-    def alternate(self, key, values, put_options=None, get_options=None):
-        """Put each value and get it back in one pipeline. Return the results of the puts and of the gets."""
+    def alternate(self, key, values, put_options=None, get_options=None, *, is_one_caller=False):
+        """Put each value and get it back, all at once. Return the results of the puts and of the gets."""
         with self.client.pipeline(raise_on_error=False) as pipeline:
             pairs = [
                 (pipeline.put(key, each, **put_options or {}), pipeline.get(key, **get_options or {}))
                 for each in values
             ]
+            for operation in () if is_one_caller else pipeline._operations:
+                operation.caller = None
         return zip(*pairs, strict=True)
 
 
 @pytest.mark.parametrize("keyspace", ["default", "cp"])
-def test_alternating_puts_and_gets_take_one_request(world, key, keyspace):
+def test_the_puts_and_gets_of_different_callers_take_one_request(world, key, keyspace):
     observed, values = Observed(world, keyspace), [b"%d" % number for number in range(50)]
     puts, gets = observed.alternate(key, values)
     assert observed.sent == ["mput"]
@@ -97,14 +101,33 @@ def test_a_get_behind_a_refused_put_returns_the_earlier_value(world, key, keyspa
     assert [get.result().value for get in gets] == expected
 
 
-def test_no_get_reports_a_later_put_after_an_unknown_outcome(world, key):
+@pytest.mark.parametrize(("is_one_caller", "expected"), [(True, [b"a", b"b"]), (False, [b"b", b"b"])])
+def test_a_get_is_sent_after_an_unknown_outcome_and_sees_no_later_put_of_its_caller(
+    world, key, is_one_caller, expected
+):
     observed = Observed(world, "cp")
-    observed.shell.loses_reply = lambda body: "revs" in decode_map(body)
+    observed.shell.loses_reply = lambda body: len(observed.sent) == 1 and {"rev", "revs"} & {*decode_map(body)}
     world.timeline.at(world.timeline.now + 1, lambda: observed.shell.reconnect(next(iter(observed.shell._connections))))
-    _, (first, last) = observed.alternate(key, [b"a", b"b"])
+    puts, gets = observed.alternate(key, [b"a", b"b"], is_one_caller=is_one_caller)
     with pytest.raises(RequestTimeout):
-        first.result()
-    assert last.result().value == b"b"
+        puts[0].result()
+    assert [get.result().value for get in gets] == expected
+
+
+@pytest.mark.asyncio
+@pytest.mark.kvbus(mode="sim")
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_get_sees_no_later_put_of_its_task(kvbus_cluster, is_batch):
+    async with kvbus_cluster.async_client("n1") as client:
+        await client.ping()
+        kvbus_cluster.lose_next_reply()
+        first = client.put("key", "first")
+        get = client.get_many(["key"]) if is_batch else asyncio.gather(client.get("key"))
+        later = client.put_many({"key": "later"}) if is_batch else client.put("key", "later")
+        asyncio.get_running_loop().call_later(1, client._transport._shell.reconnect, *client._machine.links.nodes)
+        await asyncio.wait([first, later])
+        assert isinstance(first.exception(), RequestTimeout)
+        assert (await get)[0].value == b"first"
 
 
 def test_a_get_reports_that_its_put_was_degraded(key):

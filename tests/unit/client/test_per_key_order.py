@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import cast
 
+import pytest
+
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.node_selection import LinkState
-from kvbus.client.machine.state_machine import ClientMachine, Send
+from kvbus.client.machine.state_machine import REQUEST_BYTES, ClientMachine, Send
 from kvbus.client.replies import PutReply
-from kvbus.errors import BadRequest, Overloaded, ShuttingDown
+from kvbus.errors import BadRequest, Overloaded, ShuttingDown, TooLarge, Unsupported
 from tests.machine_steps import answer, body, failure, get, introduced, put, refuse, sent
 
 TERMS = RequestParams("default", 5000, NO_OPTIONS)
@@ -159,3 +161,18 @@ def test_cas_operations_on_the_same_revision_are_sent_together() -> None:
     assert values(rest) == [b"%d" % number for number in range(1, 9)]
     (later,) = [other for send in rest for other in answered(machine, send)]
     assert values([later]) == [b"later"]
+
+
+@pytest.mark.parametrize("refusal", [BadRequest, TooLarge, Unsupported])
+def test_a_refused_batch_is_sent_one_by_one(refusal) -> None:
+    machine = introduced()
+    (send,) = sent(machine, put(b"a", b"1"), put(b"b", b"2", ctx=b""))
+    refuse(machine, send, refusal("the second put is refused"))
+    assert values(machine.flush(0.0)) == [b"1", b"2"]
+
+
+def test_a_put_that_no_request_can_hold_fails_alone() -> None:
+    machine, huge = introduced(), put(b"b", bytes(REQUEST_BYTES))
+    assert sent(machine, put(b"a", b"1"), huge) == []
+    assert values(machine.flush(0.0)) == [b"1"]
+    assert isinstance(huge.outcome, TooLarge)
