@@ -1,12 +1,14 @@
 """The commit log holds a large value of a Raft entry only once, and recovery and flushes restore its record."""
 
 from dataclasses import replace
+from errno import ENOSPC
 from random import Random
 
 import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage.format_error import FormatError
+from kvbus_storage.log import commit_log
 from kvbus_storage.log.format import Kind, LogRecord
 from kvbus_storage.log.references import Expander, decode_references, encode_references
 from tests.unit.storage.lsm_workload import TINY, Clock, opened, state_of
@@ -64,3 +66,23 @@ def test_malformed_or_dangling_references_are_reported():
             decode_references(damaged)
     with pytest.raises(FormatError, match="Raft entry 1"):
         Expander().expand(LogRecord(40, 100, 1, 40, Kind.APPLIED_REFS, payload))
+
+
+def test_record_refers_to_no_entry_of_a_closed_segment_while_the_next_one_cannot_begin(monkeypatch):
+    def fail(*arguments, **options):
+        raise OSError(ENOSPC, "No space left on device")
+
+    disk, clock, value = MemoryDisk(), Clock(), VALUES["random"][0]
+    engine, worker = opened(disk, OPTIONS, clock)
+    for index, entry in enumerate([b"small", value], 1):
+        engine.raft_log.append(7, index, [1], [entry])
+        engine.commit()
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr(commit_log, "begin_segment", fail)
+        engine.flush()
+    clock.now_s += 60
+    engine.commit()
+    engine.raft_log.apply(7, 2, [b"key"], [b"revision" + value])
+    engine.commit()
+    settle(engine, worker)
+    assert state_of(opened(disk.kill(), OPTIONS, Clock())[0]) == {b"key": b"revision" + value}
