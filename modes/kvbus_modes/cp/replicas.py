@@ -122,6 +122,8 @@ class Replicas:
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
         self._has_abstainers = False
+        # The groups whose logs an adoption permits this witness to discard. The consent ends when an owner leads.
+        self._adopted_groups: dict[int, None] = {}
         self._forks = ForkDetector(context, self.groups)
         self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes, self.leader_transfer)
         self._expiry_collector = ExpiryCollector(
@@ -141,6 +143,8 @@ class Replicas:
             self.rebalancer.create_voters(self._context.unused_in_epoch)
             may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
+        if self._context.is_adopting():
+            self._adopted_groups = dict.fromkeys(self.groups)
         if may_have_lost_votes:
             self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
 
@@ -272,11 +276,15 @@ class Replicas:
 
         If the witness was restored from a later image than the owners, it may have trimmed the entries that they lack.
         It then wins every election, but has no data for a snapshot. Once every owner has reported that it has lost
-        state and needs a snapshot, no member has those entries. Like a group without a witness (see
-        :mod:`kvbus.consensus.quorum`), the group then continues from the newest data that is left.
+        state and needs a snapshot, no member has those entries. Without an adoption, the witness keeps its log, because
+        the owners' volumes may return.
         """
         for group_id, group in self.groups.items():
-            if group.are_learners_needing_snapshots(self._topology.raft_owners[group_id]):
+            if group.leader in self._topology.raft_owners[group_id]:
+                self._adopted_groups.pop(group_id, None)
+            elif group_id in self._adopted_groups and group.are_learners_needing_snapshots(
+                self._topology.raft_owners[group_id]
+            ):
                 # On a full disk, the witness is elected again and retries.
                 with suppress(ReadOnly):
                     group.discard_log(now, self.output)

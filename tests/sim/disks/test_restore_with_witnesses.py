@@ -79,22 +79,27 @@ def test_adopted_cluster_continues_if_an_owner_has_no_image():
     check_restored(world)
 
 
-def test_cluster_continues_if_all_owners_are_rolled_back_without_adoption():
+def check_refused(world):
+    world.timeline.run(15)
+    with pytest.raises(NoQuorum):
+        world.client("n3").get(b"kept")
+    assert not discarding_nodes(world)
+
+
+def test_witness_keeps_its_log_if_all_owners_are_rolled_back_without_adoption():
     world, owners = cluster(SMALL)
     stop_with_older_owners(world, owners)
     for name in reversed(world.names):
         world.start(name)
-    check_restored(world)
+    check_refused(world)
 
 
-def test_group_continues_without_data_if_all_owners_are_emptied():
+def test_witness_keeps_its_log_if_all_owners_are_emptied():
     world, owners = cluster(SMALL)
-    write(world, b"lost", TRIMMED_WRITES)
+    write(world, b"kept", TRIMMED_WRITES)
     for name in owners:
         start_empty(world, name)
-    await_ready(world)
-    assert world.client("n1").get(b"lost").values == []
-    assert discarding_nodes(world) == {"n3"}
+    check_refused(world)
 
 
 def test_adopted_witness_supplies_the_writes_of_an_owner_without_an_image():
