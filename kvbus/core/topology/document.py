@@ -20,6 +20,7 @@ from zlib import crc32
 from kvbus.core.keyspace import CANCELLED, SWITCHED, DroppedKeyspace, Keyspace
 from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_values, is_allowed
 from kvbus.core.topology.lineage import TopologyVersion
+from kvbus.core.topology.losses import NO_LOSSES, Losses
 from kvbus.core.topology.member import Member
 from kvbus.core.types import Epoch, NodeIndex
 
@@ -123,6 +124,7 @@ class Document:
     switch: Switch | None = None
     lineage: str = ""
     """The lineage of the last adoption that the cluster has completed (see :mod:`kvbus.core.topology.lineage`)."""
+    losses: Losses = NO_LOSSES
     _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
@@ -329,6 +331,7 @@ class Document:
             **({"switch": _switch_fields(self.switch)} if self.switch else {}),
             **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
             **({"lineage": self.lineage} if self.lineage else {}),
+            **({"losses": self.losses.to_fields()} if self.losses != NO_LOSSES else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
@@ -392,6 +395,7 @@ def decode_document(data: bytes) -> Document:
             switch=_switch(cast("dict[str, Any]", fields["switch"])) if "switch" in fields else None,
             founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
             lineage=str(fields.get("lineage", "")),
+            losses=Losses.from_fields(cast("dict[str, Any]", fields["losses"])) if "losses" in fields else NO_LOSSES,
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid topology document: {error!r}") from error

@@ -64,6 +64,7 @@ RACK_LEADERS = "rack_leaders"
 STOP_NOTICE = "stop_notice"
 POSITIONS = "positions"
 ADOPTION = "adoption"
+DATA_LOSS = "data_loss"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -97,6 +98,7 @@ FEATURES: dict[str, Feature] = {
     STOP_NOTICE: Feature(),
     POSITIONS: Feature(),
     ADOPTION: Feature(),
+    DATA_LOSS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

@@ -1,0 +1,135 @@
+"""The part of a topology document that records lost data, and the operator's consent to continue without it.
+
+A cluster that has never lost a majority of any partition's replicas has no such records.
+:mod:`kvbus.cluster.loss_rules` decides them. They name a data directory by its *voter id*, which changes whenever the
+directory is emptied or restored. A record therefore never applies to a later loss of the same member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from kvbus.core.types import NodeIndex
+
+LostDirectories = Mapping[NodeIndex, str]
+"""Maps each member that has lost its replica to the voter id of its current data directory."""
+
+
+class Outcome(StrEnum):
+    """What has become of a Raft group whose majority has lost its state. The values are stored.
+
+    Attributes:
+        LOST: No owner can supply the group's writes, so the group refuses all requests.
+        RETURNED: The group was lost, and continues because a majority of its members have their data again.
+        INCOMPLETE: The group continues from a minority, so acknowledged writes may be lost.
+        ACCEPTED: The group continues from whatever is left, with the operator's consent.
+    """
+
+    LOST = "lost"
+    RETURNED = "returned"
+    INCOMPLETE = "incomplete"
+    ACCEPTED = "accepted"
+
+
+class GroupLoss(NamedTuple):
+    """The latest loss of one Raft group.
+
+    Attributes:
+        epoch: The epoch in which the outcome was decided.
+        term: The lowest term of the entries that the group appends when it continues. All earlier terms are lower.
+        position: The term and the index of the last entry that the group has kept.
+    """
+
+    outcome: Outcome
+    epoch: int
+    directories: LostDirectories
+    term: int = 0
+    position: tuple[int, int] = (0, 0)
+
+
+class Consent(NamedTuple):
+    """An operator's permission for ``partitions`` to continue without the data that some directories have lost.
+
+    Attributes:
+        epoch: The epoch in which the consent was given.
+        voter_ids: The ids of those directories.
+        is_adoption: The consent is that of ``kvbus adopt``, which has already raised the revisions.
+    """
+
+    epoch: int
+    partitions: frozenset[int]
+    voter_ids: tuple[str, ...]
+    is_adoption: bool = False
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Losses:
+    """The losses of a cluster.
+
+    Attributes:
+        groups: The latest loss of each Raft group that has had one.
+        partitions: The partitions whose replicas in keyspaces without Raft groups are all lost. They keep serving.
+        emptied: The owners of ``partitions``.
+        consents: The latest consents, oldest first.
+        epoch: The last epoch in which a loss was found, whatever its outcome, or 0. A backup from an earlier epoch may
+            hold data that the cluster no longer has.
+    """
+
+    groups: Mapping[int, GroupLoss] = field(default_factory=dict[int, GroupLoss])
+    partitions: frozenset[int] = frozenset()
+    emptied: LostDirectories = field(default_factory=dict[NodeIndex, str])
+    consents: tuple[Consent, ...] = ()
+    epoch: int = 0
+
+    def groups_with(self, outcome: Outcome) -> list[int]:
+        """Return the Raft groups whose latest loss has ``outcome``, in ascending order."""
+        return sorted(group for group, loss in self.groups.items() if loss.outcome is outcome)
+
+    def to_fields(self) -> dict[str, object]:
+        """Return the JSON form."""
+        return {
+            "groups": [
+                [group, loss.outcome, loss.epoch, sorted(loss.directories.items()), loss.term, *loss.position]
+                for group, loss in sorted(self.groups.items())
+            ],
+            "partitions": _to_hex(self.partitions),
+            "emptied": sorted(self.emptied.items()),
+            "consents": [[each.epoch, _to_hex(each.partitions), *each[2:]] for each in self.consents],
+            "epoch": self.epoch,
+        }
+
+    @classmethod
+    def from_fields(cls, fields: Mapping[str, Any]) -> Losses:
+        """Decode the result of :meth:`to_fields`.
+
+        Raises:
+            ValueError, KeyError, TypeError: The fields are malformed.
+        """
+        return cls(
+            groups={
+                group: GroupLoss(Outcome(outcome), epoch, dict(directories), term, (last_term, last_index))
+                for group, outcome, epoch, directories, term, last_term, last_index in fields["groups"]
+            },
+            partitions=_from_hex(fields["partitions"]),
+            emptied=dict(fields["emptied"]),
+            consents=tuple(
+                Consent(epoch, _from_hex(partitions), tuple(voter_ids), is_adoption)
+                for epoch, partitions, voter_ids, is_adoption in fields["consents"]
+            ),
+            epoch=fields["epoch"],
+        )
+
+
+NO_LOSSES = Losses()
+
+
+def _to_hex(partitions: Iterable[int]) -> str:
+    return f"{sum(1 << partition for partition in partitions):x}"
+
+
+def _from_hex(text: str) -> frozenset[int]:
+    mask = int(text, 16)
+    return frozenset(partition for partition in range(mask.bit_length()) if mask >> partition & 1)
