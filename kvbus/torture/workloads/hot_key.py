@@ -21,6 +21,12 @@ _GAP_SECONDS, _REPLY_DELAY_SECONDS = 0.01, 0.04
 """One client's replies are slow, so that the other overwrites its puts while they are still in flight."""
 
 
+class _TaskOperation(ScriptOperation):
+    """An operation whose ``caller`` is one of several tasks that share a client."""
+
+    __slots__ = ("caller",)
+
+
 class HotKey:
     """Checks that each get returns the latest value, at its revision, in the order of its task's calls.
 
@@ -61,9 +67,9 @@ class HotKey:
         task = b"%d.%d" % (client, number % _TASKS)
         value = b"%b/%d" % (task, number) if self._rng.random() < 0.5 else None
         operation = (
-            requests.get(ScriptOperation, self._params, _KEY, {})
+            requests.get(_TaskOperation, self._params, _KEY, {})
             if value is None
-            else requests.put(ScriptOperation, self._params, _KEY, value, None, {})
+            else requests.put(_TaskOperation, self._params, _KEY, value, None, {})
         )
 
         def check(outcome: Outcome) -> None:

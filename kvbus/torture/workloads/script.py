@@ -20,7 +20,7 @@ Writing: TypeAlias = Generator[Step, "Outcome | None", PutReply | None]
 class ScriptOperation(Operation):
     """An operation whose outcome resumes a script."""
 
-    __slots__ = ("caller", "resume")
+    __slots__ = ("resume",)
 
     resume: Callable[[Outcome], None]
 
