@@ -107,7 +107,7 @@ class DataDirectory:
             )
             self.config = config.with_topology(restored)
             self.topology.update(restored)
-        self._reserved_space.reserve(self.paxos_state.document)
+        self._reserved_space.reserve_for(self.paxos_state.document)
         if voter and not self.identity.copy_of:
             self.paxos_state = replace(self.paxos_state, voter=voter)
         # A copy stores its new voter id at once, because a later start may no longer know that the directory is a copy.
@@ -135,7 +135,7 @@ class DataDirectory:
             self._log("topology_not_written", {"reason": str(error)})
             return False
         finally:
-            self._reserved_space.reserve(paxos_state.document)
+            self._reserved_space.reserve_for(paxos_state.document)
         return True
 
     def _write_topology(self, paxos_state: PaxosState) -> None:
@@ -229,7 +229,7 @@ class DataDirectory:
         try:
             self._reserved_space.write(lambda: self._identity_file.save(replace(self.identity, epoch_range_start=None)))
         finally:
-            self._reserved_space.reserve(self.topology.state)
+            self._reserved_space.reserve_for(self.topology.state)
 
     def record_keyspaces(self, engine: Engine) -> None:
         """Record the keyspaces' permanent settings. See :meth:`IdentityFile.record_keyspaces`."""

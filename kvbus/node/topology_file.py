@@ -12,11 +12,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from contextlib import closing, suppress
 from dataclasses import replace
-from errno import EDQUOT, ENOSPC
-from random import Random
-from typing import TypeVar, cast
+from typing import cast
 from uuid import uuid4
 
 from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
@@ -25,16 +22,14 @@ from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document,
 from kvbus.errors import CorruptionError
 from kvbus.node.identity import checksum_of
 from kvbus.ports.disk import Folder, HeldDisk
+from kvbus.store.reserved_file import ReservedFile
 
 TOPOLOGY_NAME = "topology.json"
 _FORMAT = 1
 _ADVICE = f"copy the file from another node, if there is one. {RECOVERY_ADVICE}"
 _RESERVE_PATH = "topology.reserve"
-_RESERVE_STEP_BYTES = 64 << 10
 _RESERVED_DOCUMENTS = 4
 """The size of the reserve, in documents. The file holds up to two, and rebalancing makes each of them larger."""
-
-_Result = TypeVar("_Result")
 
 
 class TopologyFile:
@@ -91,42 +86,15 @@ class TopologyFile:
         self._state = state
 
 
-class ReservedSpace:
+class ReservedSpace(ReservedFile):
     """Disk space that is released only to write the topology or the node's identity on a full disk."""
 
     def __init__(self, disk: HeldDisk) -> None:
-        self._disk = disk
+        super().__init__(disk, _RESERVE_PATH, is_durable=True)
 
-    def reserve(self, document: Document) -> None:
+    def reserve_for(self, document: Document) -> None:
         """Reserve enough space to replace a file that holds ``document``, or as much as the disk has."""
-        steps = _RESERVED_DOCUMENTS * len(document.encode()) // _RESERVE_STEP_BYTES + 1
-        size_bytes = steps * _RESERVE_STEP_BYTES
-        # Ignore a failure. A reserve that is too small does no harm until a write needs it, and that write reports the
-        # full disk.
-        with suppress(OSError):
-            if _RESERVE_PATH in self._disk.list():
-                with closing(self._disk.open(_RESERVE_PATH)) as existing:
-                    if existing.size >= size_bytes:
-                        return
-                self._disk.remove(_RESERVE_PATH)
-            with closing(self._disk.create(_RESERVE_PATH)) as file:
-                # Write random bytes, because a compressing file system would allocate no space for zeros.
-                file.append(Random(0).randbytes(size_bytes))
-                file.sync()
-
-    def write(self, write: Callable[[], _Result]) -> _Result:
-        """Return the result of ``write``. If the disk is full, release the reserved space and call it again.
-
-        Raises:
-            OSError: the disk is failing, or it is full even without the reserve.
-        """
-        try:
-            return write()
-        except OSError as error:
-            if error.errno not in (ENOSPC, EDQUOT) or _RESERVE_PATH not in self._disk.list():
-                raise
-            self._disk.remove(_RESERVE_PATH)
-            return write()
+        self.reserve(_RESERVED_DOCUMENTS * len(document.encode()))
 
 
 def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> PaxosState | None:

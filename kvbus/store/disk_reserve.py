@@ -114,12 +114,14 @@ class DiskReserve:
         is_exhausted: Whether the engine is read-only because a write found no space, as it does under a quota.
         refuses_entries: Whether the latest Raft entries of a group did not fit. A large entry can be refused although
             the reserve has not been reached.
+        has_drop_space: Whether the engine has set space aside, so that a drop works without a free block.
     """
 
     def __init__(self) -> None:
         self.size_bytes = self.free_bytes = self.shortfall_bytes = 0
         self.flush_bytes = self.unapplied_bytes = self._admitted_bytes = 0
         self.checks_writes = self.is_low = self.is_reached = self.is_exhausted = self.refuses_entries = False
+        self.has_drop_space = False
 
     def update(self, free_bytes: int, stored_bytes: int) -> None:
         """Record a measurement of the free space and of the size of the engine's files."""
@@ -165,9 +167,10 @@ class DiskReserve:
     def error(self) -> ReadOnly:
         """Return the error for a refused write."""
         if self.refuses(WriteKind.DELETE):
+            drop = ", drop a keyspace" if self.has_drop_space or not self.refuses(WriteKind.URGENT) else ""
             return ReadOnly(
                 "the disk is full, and too little of its reserve is left for deletes: if this lasts, remove other "
-                "programs' files, drop a keyspace or enlarge the disk; reads are still served"
+                f"programs' files{drop} or enlarge the disk; reads are still served"
             )
         return ReadOnly(f"the disk is full: {FULL_DISK_ADVICE}; reads are still served")
 

@@ -265,6 +265,14 @@ class CommitLog(EngineState):
             self.handle_write_error(error)
             self._is_torn = True
 
+    def release_fill(self) -> None:
+        """Give back the space of the zeros that are preallocated in the open segment. No batch may be queued.
+
+        Raises:
+            OSError: The disk failed. This is fatal.
+        """
+        self._truncate()
+
     def sync(self) -> None:
         """Fsync all written records, regardless of the durability setting.
 

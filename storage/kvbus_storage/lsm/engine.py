@@ -348,12 +348,21 @@ class LsmEngine(LoggedEngine[CommitLog]):
         """Try :meth:`drop_range` even if the engine is read-only."""
         self._log.check_appendable()
         self.commit()
+        if self.reserve.is_exhausted:
+            with self._maintenance.drop_space.released():
+                lsn = self._log_drop(start, end)
+                self._log.release_fill()
+        else:
+            lsn = self._log_drop(start, end)
+        self._maintenance.drop(RangeTombstone(lsn, start, end))
+        self._row_cache.clear()
+        return lsn
+
+    def _log_drop(self, start: bytes, end: bytes) -> Lsn:
         lsn = self._log.add(Kind.DROP_RANGE, encode_keys((start, end)), do_nothing)
         self.commit()
         # Fsync the log first. The manifest will also record the deletion, and must never be ahead of the log.
         self._log.sync()
-        self._maintenance.drop(RangeTombstone(lsn, start, end))
-        self._row_cache.clear()
         return lsn
 
     def ingest(self, files: Sequence[str], done: Callable[[Exception | None], object]) -> None:

@@ -110,9 +110,10 @@ class Installer:
             # A file already has the next table's name. Skip that table number, because the file may be impossible to
             # delete.
             self._catalog.allocate_number()
-        # The error can outlive this call in a reference cycle. Its frames would then keep tables from being deleted.
+        # The error can outlive this call in a reference cycle or a log record. Its frames would then keep tables from
+        # being deleted.
         clear_frames(error.__traceback__)
-        logger.warning("%s failed and will be tried again: %s", activity, error)
+        logger.warning("%s failed and will be tried again: %s", activity, str(error))
         self.remove_leftovers()
 
     def remove_leftovers(self) -> None:

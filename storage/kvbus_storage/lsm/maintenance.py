@@ -42,6 +42,7 @@ from kvbus_storage.log.format import segment_name
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
+from kvbus_storage.lsm.drop_space import DropSpace
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
 from kvbus_storage.lsm.ingestion import (
     FIRST_LOAD_LEVEL,
@@ -153,6 +154,9 @@ class Maintenance:
         self.flushes = self.compactions = 0
         self.flushed_bytes = self.compacted_bytes = self.loaded_bytes = 0
         self.flush_seconds = self.compaction_seconds = 0.0
+        self.drop_space = DropSpace(disk, catalog, log.reserve)
+        # Whether a full disk may have kept tables whose keys are all deleted, also before a restart.
+        self._has_deleted_tables = True
         log.count_pending_bytes = self._pending_bytes
         self.measure_space()
 
@@ -182,6 +186,7 @@ class Maintenance:
     def measure_space(self) -> None:
         """Update the disk reserve."""
         self._log.measure_space(self._catalog.table_bytes + self._log.tail.log_bytes + self._raft_log.archive_bytes)
+        self.drop_space.update()
 
     def _pending_bytes(self) -> tuple[int, int]:
         """Return the space for the largest flush, and for the copy, the record and the table of unapplied entries."""
@@ -282,6 +287,8 @@ class Maintenance:
 
     def start_next_non_flush(self) -> bool:
         """Start a job other than a flush if the worker is idle, and return whether one started."""
+        if self._has_deleted_tables and self.throttle.may_start_job():
+            self._remove_deleted_tables()
         if self._sweep_next() or self._ingest_next() or self._load_next():
             return True
         return not self._memtables.frozen and self._compact_next()
@@ -753,8 +760,12 @@ class Maintenance:
             self._postponed.add(_Postponed.REMOVAL)
             return
         deleted = [table.number for table in self._catalog.levels.tables() if table.is_fully_deleted]
-        if removable := [number for number in deleted if number not in self._compacting_tables]:
-            self._installer.attempt(lambda: self._install(VersionEdit(removed=removable)))
+        removable = [number for number in deleted if number not in self._compacting_tables]
+        install = partial(self._install, VersionEdit(removed=removable))
+        self._has_deleted_tables = bool(removable) and self._installer.attempt(install) is not None
+        if self._has_deleted_tables:
+            with self.drop_space.released():
+                self._has_deleted_tables = self._installer.attempt(install) is not None
 
     def _advance_table_number(self, metas: list[TableMeta]) -> None:
         if metas:

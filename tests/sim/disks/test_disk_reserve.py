@@ -1,6 +1,7 @@
 """Clusters whose own data has filled some or all of their disks."""
 
 from contextlib import nullcontext
+from dataclasses import replace
 from errno import ENOSPC
 from functools import partial
 from itertools import combinations
@@ -91,6 +92,54 @@ def test_dropped_keyspace_frees_a_disk_that_has_no_room_for_a_flush(mode):
     world.timeline.run(30)
     assert full_nodes(world) == []
     client.put(b"new", VALUE, w=3)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_exhausted", [False, True])
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_dropped_keyspace_frees_disks_without_a_free_byte(mode, is_exhausted, restarts):
+    world = cluster(mode, ALL)
+    client = world.client("n1")
+    for name in ("small", "large"):
+        client.admin("keyspace", {"name": name, "mode": mode})
+    world.timeline.run(2)
+    for keyspace in ("default", "small"):
+        client.put(b"kept", VALUE, keyspace=keyspace)
+    fill(world, client, keyspace="large")
+    for name, process in world.processes.items():
+        process.disk.size_bytes = process.disk.used_bytes()
+        if restarts:
+            world.kill(name)
+            world.start(name)
+        if is_exhausted:
+            process.engine._log.handle_write_error(OSError(ENOSPC, "No space left on device"))
+    world.timeline.run(3)
+    # A drop that frees nothing must not use up the space for the next one.
+    for name in ("small", "large"):
+        client.admin("drop_keyspace", {"name": name, "generation": 0})
+        world.timeline.run(15)
+    assert full_nodes(world) == []
+    client.put(b"new", VALUE)
+    assert client.get(b"kept").value == VALUE
+
+
+@pytest.mark.parametrize("engine", ["lsm", "memory"])
+def test_error_advises_a_drop_on_a_disk_without_a_free_byte_only_if_the_engine_has_space_for_it(engine):
+    world = World(1, seed=1, partitions=4)
+    world.kill("n1")
+    process = world.processes["n1"]
+    process.config, process.disk = replace(process.config, engine=engine), MemoryDisk()
+    disk = process.disk
+    disk.size_bytes = DISK_BYTES
+    world.start("n1")
+    world.settle()
+    world.client().put(b"key", VALUE)
+    world.timeline.run(2)
+    disk.size_bytes = disk.used_bytes()
+    world.timeline.run(2)
+    with pytest.raises(ReadOnly) as refused:
+        world.client().put(b"key", VALUE)
+    assert ("drop a keyspace" in refused.value.message) == (engine == "lsm")
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
