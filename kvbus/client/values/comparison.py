@@ -7,7 +7,7 @@ and a class's own ``__eq__`` can overlook a field. Models and dataclasses are th
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from datetime import datetime
 from decimal import Decimal
 from enum import Enum, auto
@@ -21,13 +21,17 @@ from kvbus.client.values.schema import Node, Record, Schema
 _MISSING: Any = object()
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _ARRAYS = (list, tuple)
-_INCOMPARABLE = (TypeError, ValueError, ArithmeticError, AttributeError)
-"""Two arrays have no truth value, a signalling NaN raises, and a field with ``init=False`` may be unset."""
+_INCOMPARABLE = Exception
+"""Two arrays have no truth value, a signalling NaN raises, and a class's own ``__eq__`` can raise anything."""
 _MASKS = ("**********", b"**********")
 
 
 class Cause(Enum):
-    """Why a part of a value comes back different."""
+    """Why a part of a value comes back different.
+
+    ``OMITTED`` is a field that the JSON lacks. ``UNCOMPARED`` is a dataclass field with ``init=False`` and
+    ``compare=False``, such as the time of loading.
+    """
 
     SECRET = auto()
     CLASS = auto()
@@ -36,7 +40,8 @@ class Cause(Enum):
     BYTES = auto()
     KEYS = auto()
     ALIAS = auto()
-    NO_INIT = auto()
+    OMITTED = auto()
+    UNCOMPARED = auto()
     OTHER = auto()
 
 
@@ -67,7 +72,7 @@ class Comparison:
     def differences(self, original: Any, loaded: Any) -> Sequence[Difference]:
         """Return the parts of ``original`` that ``loaded`` does not have."""
         kind: type[Any] = loaded.__class__
-        if (kind in _SCALARS or self._schema.is_flat) and _is_equal(original, loaded):
+        if (kind in _SCALARS or self._schema.is_flat) and is_equal(original, loaded):
             return ()
         if kind is list and isinstance(original, _ARRAYS):
             return self._of_sequences(cast("Collection[Any]", original), loaded)
@@ -77,14 +82,11 @@ class Comparison:
             return self._of_mappings(original, loaded)
         if _are_both(Set, original, loaded):
             return self._of_sets(original, loaded)
-        if isinstance(loaded, Iterator):
-            # The dump has exhausted the original, so nothing is left to compare.
-            return ()
         if hasattr(loaded, "_fields") and hasattr(original, "_fields") and type(original) is not kind:
             return [Difference((), Cause.CLASS, original, loaded)]
         if isinstance(original, kind) and _is_sequence(loaded):
             return self._of_sequences(cast("Collection[Any]", original), cast("Collection[Any]", loaded))
-        return () if _is_equal(original, loaded) else self._of_leaves(original, loaded)
+        return () if is_equal(original, loaded) else self._of_leaves(original, loaded)
 
     def _of_records(self, original: object, loaded: object, record: Record) -> Sequence[Difference]:
         if type(original) is not type(loaded):
@@ -101,7 +103,7 @@ class Comparison:
         for name, field in record.fields.items():
             old = originals[name] if name in originals else getattr(original, name, _MISSING)
             new = loadeds[name] if name in loadeds else getattr(loaded, name, _MISSING)
-            if name in record.flat_fields and _is_equal(old, new):
+            if name in record.flat_fields and is_equal(old, new):
                 continue
             if (inner := self.differences(old, new)) and _is_stored(field, old):
                 found += _below(f".{name}", (_blame_field(each, name, field, loaded) for each in inner))
@@ -158,7 +160,7 @@ class Comparison:
         """Compare scalars, or flat records of one class, without a Python call for each. False decides nothing."""
         kinds = set(map(type, loadeds))
         if kinds <= _SCALARS:
-            return _is_equal(originals, loadeds)
+            return is_equal(originals, loadeds)
         record = self._schema.records.get(kinds.pop())
         if kinds or record is None or (state := record.flat_state) is None:
             return False
@@ -216,18 +218,19 @@ def _is_stored(field: Node, value: object) -> bool:
     return not (value is _MISSING or field.get("serialization_exclude") or (is_excluded and is_excluded(value)))
 
 
-def _blame_field(difference: Difference, name: str, field: Node, loaded: object) -> Difference:
+def _blame_field(difference: Difference, name: str, field: Node, loaded: Any) -> Difference:
     """Correct the cause of a difference if pydantic has not read the field of the record ``loaded`` at all."""
     if difference.cause is Cause.SECRET:
         return difference
-    if field.get("init") is False:
-        return difference._replace(cause=Cause.NO_INIT)
-    if "validation_alias" in field and name not in getattr(loaded, "__pydantic_fields_set__", (name,)):
-        return difference._replace(cause=Cause.ALIAS)
+    if field.get("init") is False and difference.cause is Cause.OTHER and not loaded.__dataclass_fields__[name].compare:
+        return difference._replace(cause=Cause.UNCOMPARED)
+    if name not in getattr(loaded, "__pydantic_fields_set__", (name,)):
+        return difference._replace(cause=Cause.ALIAS if "validation_alias" in field else Cause.OMITTED)
     return difference
 
 
-def _is_equal(original: object, loaded: object) -> bool:
+def is_equal(original: object, loaded: object) -> bool:
+    """Return whether two objects are equal. Objects that cannot be compared are not."""
     try:
         return bool(original is loaded or original == loaded)
     except _INCOMPARABLE:

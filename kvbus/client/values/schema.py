@@ -13,7 +13,7 @@ Node = Mapping[str, Any]
 _RECORD_TYPES = ("model", "dataclass")
 _CLASS_TYPES = (*_RECORD_TYPES, "definition-ref", "call", "named-tuple")
 _FIELD_LISTS = ("model-fields", "dataclass-args", "typed-dict")
-_NOT_SCHEMAS = ("default", "metadata", "serialization", "config", "expected")
+NOT_SCHEMAS = ("default", "metadata", "serialization", "config", "expected")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,8 @@ class Schema:
         excluded_keys: The keys that a ``TypedDict`` in the type does not store.
         has_untyped_part: Whether the type accepts any JSON somewhere, as ``Any`` and a bare ``dict`` do.
         has_ambiguous_alias: Whether the alias of some field is the name of another field of the same class.
-        has_field_without_init: Whether a dataclass has a field with ``init=False``.
+        fields_without_init: The names of the dataclass fields with ``init=False``.
+        has_iterable: Whether some part has the type ``Iterable``.
     """
 
     def __init__(self, root: Node) -> None:
@@ -49,7 +50,8 @@ class Schema:
         self.is_flat = _is_flat(root)
         self.enums: set[type] = set()
         self.excluded_keys: set[str] = set()
-        self.has_untyped_part = self.has_ambiguous_alias = self.has_field_without_init = False
+        self.fields_without_init: set[str] = set()
+        self.has_untyped_part = self.has_ambiguous_alias = self.has_iterable = False
         self._definitions: list[Node] = root.get("definitions", [])
         self._validators: dict[int, Callable[[str], object]] = {}
         self._add(root)
@@ -72,38 +74,41 @@ class Schema:
         return self._validators[id(field)](text)
 
     def _add(self, root: Node) -> None:
-        for node in _nodes(root):
+        for node in nodes(root):
             if node["type"] in _RECORD_TYPES:
                 self.records.setdefault(node["cls"], _record(node))
             elif node["type"] == "enum":
                 self.enums.add(node["cls"])
+            elif node["type"] == "generator":
+                self.has_iterable = True
             elif node["type"] == "any":
                 self.has_untyped_part = True
             elif node["type"] in _FIELD_LISTS:
                 for name, field in (fields := _fields(node)).items():
-                    self.has_field_without_init |= field.get("init") is False
+                    if field.get("init") is False:
+                        self.fields_without_init.add(name)
                     self.has_ambiguous_alias |= any(alias != name and alias in fields for alias in _aliases(field))
                     if node["type"] == "typed-dict" and field.get("serialization_exclude"):
                         self.excluded_keys.add(name)
 
 
-def _nodes(part: object) -> Iterator[Node]:
+def nodes(part: object) -> Iterator[Node]:
     """Yield the elements of a schema, each before those that it contains."""
     if isinstance(part, dict):
         children = cast("Node", part)
         # A mapping of field names can have the key "type" too, but its value is then a schema.
         if isinstance(children.get("type"), str):
             yield children
-            children = {key: child for key, child in children.items() if key not in _NOT_SCHEMAS}
-        yield from _nodes(list(children.values()))
+            children = {key: child for key, child in children.items() if key not in NOT_SCHEMAS}
+        yield from nodes(list(children.values()))
     elif isinstance(part, list | tuple):
         for child in cast("list[object]", part):
-            yield from _nodes(child)
+            yield from nodes(child)
 
 
 def _is_flat(node: Node) -> bool:
     """Return whether ``==`` finds every difference. It does not for a class whose ``__eq__`` may overlook one."""
-    return not any(each["type"] in _CLASS_TYPES for each in _nodes(node))
+    return not any(each["type"] in _CLASS_TYPES for each in nodes(node))
 
 
 def _record(node: Node) -> Record:
@@ -111,7 +116,7 @@ def _record(node: Node) -> Record:
     if node.get("root_model"):
         fields: Mapping[str, Node] = {"root": inner}
     else:
-        fields = next((_fields(each) for each in _nodes(inner) if each["type"] in _FIELD_LISTS), dict[str, Node]())
+        fields = next((_fields(each) for each in nodes(inner) if each["type"] in _FIELD_LISTS), dict[str, Node]())
     flat_fields = frozenset(name for name, field in fields.items() if _is_flat(field))
     if not fields or not _is_flat(inner) or node.get("config", {}).get("extra_fields_behavior") == "allow":
         return Record(fields, flat_fields, None)

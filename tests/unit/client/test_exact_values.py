@@ -5,6 +5,7 @@
 
 import dataclasses
 import json
+import re
 import warnings
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
@@ -13,15 +14,18 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
+from itertools import product
 from random import Random
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 from pydantic import (
     AfterValidator,
     AliasChoices,
     BaseModel,
+    BeforeValidator,
     Field,
     PlainSerializer,
     PlainValidator,
@@ -29,9 +33,13 @@ from pydantic import (
     RootModel,
     SecretBytes,
     SecretStr,
+    StringConstraints,
+    WrapValidator,
     computed_field,
     create_model,
     field_serializer,
+    model_serializer,
+    model_validator,
 )
 from typing_extensions import TypedDict
 
@@ -179,6 +187,72 @@ class Basket:
         self.total = sum(self.prices)
 
 
+@dataclass
+class Drawn:
+    token: UUID | None = field(init=False, default=None)
+
+    def __post_init__(self):
+        self.token = uuid4()
+
+
+@dataclass
+class Loaded:
+    token: UUID | None = field(init=False, default=None, compare=False)
+
+    def __post_init__(self):
+        self.token = uuid4()
+
+
+class Terse(BaseModel):
+    note: str = ""
+
+    @model_serializer
+    def nothing(self):
+        return {}
+
+
+@dataclass
+class Named:
+    name: str = field(default_factory=lambda: uuid4().hex)
+    id: UUID = field(init=False, default_factory=uuid4)
+
+
+class Ledger(BaseModel):
+    """The model's own code changes most values, which must not hide a loss."""
+
+    payments: list[Payment] = []
+    notes: dict[str, Any] = {}
+    pattern: re.Pattern = re.compile("")
+    named: list[Named] = []
+    digest: Annotated[bytes, PlainSerializer(lambda data: data.hex()), BeforeValidator(bytes.fromhex)] = b"\xff"
+    total: int | None = None
+
+    @model_validator(mode="after")
+    def normalise(self):
+        self.payments.sort(key=lambda payment: payment.cents)
+        self.named.sort(key=lambda each: each.name)
+        self.total = sum(payment.cents for payment in self.payments)
+        return self
+
+
+class Picture(TypedDict):
+    url: str
+
+
+class Question(TypedDict):
+    content: str | Iterable[Picture]
+    role: Literal["user"]
+
+
+class Answer(TypedDict):
+    content: str | Iterable[Picture] | None
+    role: Literal["assistant"]
+
+
+class Chat(BaseModel):
+    turns: list[Question | Answer]
+
+
 @dataclass(eq=False)
 class Plain:
     name: str
@@ -239,7 +313,12 @@ def reloaded(kind, value, **options):
         (OwnInit, OwnInit(seenAt=5), "seen_at.*validate_by_name"),
         (Account, Account(name="a", password="private"), "password.*validators"),
         (HalfBase64, HalfBase64(data=b"private"), "data.*val_json_bytes"),
-        (Basket, changed(Basket([1]), total=5), "total.*init=False"),
+        (Terse, Terse(note="private"), "note.*serializer write it"),
+        (Ledger, changed(Ledger(), payments=[Payment(cents=2), Transfer(cents=1, reference="private")]), "Transfer"),
+        (Ledger, changed(Ledger(), notes={"at": NOON}), "as str instead of datetime"),
+        (Ledger, changed(Ledger(), pattern=re.compile("private", re.IGNORECASE)), "pattern"),
+        (Ledger, changed(Ledger(), named=[Named("b"), Named("a")]), "named"),
+        (Drawn, Drawn(), "token"),
         (dict[str, Any], {"at": NOON}, r"\['at'\].*as str instead of datetime"),
         (dict[int | str, int], {1: 1}, r"\[1\]"),
         (object, [{1: "private", "1": "b"}], r"\[0\]\['1'\]|\[0\]\[1\]"),
@@ -247,7 +326,7 @@ def reloaded(kind, value, **options):
     ],
 )
 def test_a_value_that_would_change_is_refused_with_its_field_and_the_remedy(kind, value, message):
-    with pytest.raises(InvalidValue, match=f"({message}).*exact=False") as refusal:
+    with pytest.raises(InvalidValue, match=f"({message}).*exact=False to store it and lose ") as refusal:
         reloaded(kind, value)
     assert "private" not in str(refusal.value)
     reloaded(kind, value, exact=False)
@@ -262,6 +341,7 @@ def test_a_value_that_would_change_is_refused_with_its_field_and_the_remedy(kind
         (Counters, Counters(by_number={7: [Counter(), changed(Counter(), count=3)]})),
         (RootModel[tuple[Counter, int]], RootModel[tuple[Counter, int]]((Counter(), 1))),
         (Basket, Basket([1, 2])),
+        (Loaded, Loaded()),
         (Base64, Base64(data=b"\xff")),
         (StoredWebhook, StoredWebhook(token="made-up")),
         (Tree, Tree(children=[Tree(children=[Tree()])])),
@@ -299,6 +379,130 @@ def test_these_values_come_back_equal(kind, value):
 )
 def test_values_that_lose_nothing_stay_accepted(kind, value, stored):
     assert json.loads(JsonCodec(kind).encode("a", value)) == stored
+
+
+RULES = {
+    "after": (Annotated[list[int], AfterValidator(lambda items: sorted(set(items)))], [2, 1, 2], [1, 2]),
+    "before": (Annotated[int, BeforeValidator(lambda number: min(number, 9))], 10, 9),
+    "wrap": (Annotated[str | None, WrapValidator(lambda text, inner: inner(text) or None)], "", None),
+    "plain": (Annotated[str, PlainValidator(lambda text: text.lower())], "A", "a"),
+    "keys": (Annotated[dict, AfterValidator(lambda old: {key.lower(): old[key] for key in old})], {"A": 1}, {"a": 1}),
+    "classes": (
+        Annotated[list[Payment | Tree], AfterValidator(lambda items: sorted(items, key=repr))],
+        [Tree(), Payment(cents=1)],
+        [Payment(cents=1), Tree()],
+    ),
+    "serializer": (Annotated[float, PlainSerializer(lambda number: round(number, 2))], 0.1 + 0.2, 0.3),
+    "constraint": (Annotated[str, StringConstraints(strip_whitespace=True)], " a", "a"),
+    "dataclass": (Basket, changed(Basket([1]), total=5), Basket([1])),
+    "model": (
+        Ledger,
+        changed(Ledger(), payments=[Payment(cents=2), Payment(cents=1)], total=None),
+        Ledger(payments=[Payment(cents=1), Payment(cents=2)]),
+    ),
+}
+PLACES = {
+    "list": (lambda kind: list[kind], lambda _, part: [part]),
+    "dict": (lambda kind: dict[int, kind], lambda _, part: {1: part}),
+    "model": (lambda kind: create_model("Model", x=(kind, ...)), lambda kind, part: kind.model_construct(x=part)),
+    "dataclass": (lambda kind: dataclasses.make_dataclass("Data", [("x", kind)]), lambda kind, part: kind(part)),
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_normalised_value_is_stored_in_its_normal_form_unless_another_part_is_lost(rule):
+    part_type, part, normal = RULES[rule]
+    for make_type, make in PLACES.values():
+        kind = make_type(part_type)
+        codec = JsonCodec(kind)
+        assert codec.encode("a", make(kind, part)) == codec.encode("a", make(kind, normal))
+        assert codec.decode("a", codec.encode("a", make(kind, part))) == make(kind, normal)
+        with pytest.raises(InvalidValue, match="instead of Transfer"):
+            reloaded(tuple[kind, Payment], (make(kind, part), Transfer(cents=1, reference="a")))
+
+
+DERIVATIONS = {
+    "flag": (bool, {"default": False}, lambda self: "a" in self.words),
+    "no default": (int, {}, lambda self: len(self.words)),
+    "sum": (int, {"default": 0}, lambda self: self.derived + 1 + len(self.words)),
+    "list": (list[str], {"default_factory": list}, lambda self: self.words[:]),
+    "random default": (str, {"default_factory": lambda: uuid4().hex}, lambda self: "".join(self.words)),
+}
+
+
+@pytest.mark.parametrize("derivation", DERIVATIONS)
+@pytest.mark.parametrize("form", ["plain", "slots", "frozen", "validator"])
+def test_a_derived_field_follows_its_source_and_other_fields_are_restored(derivation, form):
+    derived_type, default, compute = DERIVATIONS[derivation]
+
+    def derive(self):
+        object.__setattr__(self, "derived", compute(self))
+
+    fields = {"words": list[str], "scale": InitVar[int], "derived": derived_type, "count": int}
+    body = {"scale": 1, "derived": field(init=False, **default), "count": field(init=False, default=0)}
+    if form == "validator":
+        del fields["scale"], body["scale"]
+        body["derive"] = model_validator(mode="after")(lambda self: derive(self) or self)
+        decorate = pydantic.dataclasses.dataclass
+    else:
+        body["__post_init__"] = lambda self, _scale: derive(self)
+        decorate = dataclass(slots=form == "slots", frozen=form == "frozen")
+    kind = decorate(type("Data", (), {"__annotations__": fields, **body}))
+    for before, after, exact in product([[], ["a"], ["b", "c"]], [[], ["a"], ["b", "c"]], [True, False]):
+        value, expected = kind(before[:]), kind(after)
+        value.words[:] = after
+        for each in (value, expected):
+            object.__setattr__(each, "count", 3)
+        assert reloaded(kind, value, exact=exact) == expected
+
+
+def test_a_field_can_be_derived_from_restored_fields():
+    @dataclass
+    class Tally:
+        counters: list[Counter]
+        bonus: int = field(init=False, default=0)
+        total: int = field(init=False, default=0)
+
+        def __post_init__(self):
+            self.total = self.bonus + sum(counter.count for counter in self.counters)
+            for counter in self.counters:
+                counter.owner = self
+
+    for bonus, count in product((0, 1), (0, 2)):
+        loaded = reloaded(Tally, changed(Tally([changed(Counter(), count=count)]), bonus=bonus))
+        assert (loaded.total, loaded.counters[0].owner is loaded) == (bonus + count, True)
+
+
+@pytest.mark.parametrize("content", ["", "Is it raining?", [], [{"url": "sky.png"}]])
+def test_an_iterable_comes_back_as_a_list_and_can_be_put_twice(content):
+    turns = [{"content": content, "role": "user"}, {"content": content, "role": "assistant"}]
+    assert reloaded(list[Question | Answer], turns) == turns
+    # The model holds iterators, and the serializer tries both classes of the union on them.
+    chat = Chat(turns=turns)
+    assert [reloaded(Chat, chat).turns for _ in range(2)] == [turns, turns]
+
+
+def test_an_iterator_cannot_hide_a_loss():
+    with pytest.raises(InvalidValue, match="instead of Transfer"):
+        reloaded(Iterable[Payment], iter([Transfer(cents=1, reference="a")]))
+    with pytest.raises(InvalidValue, match="as list_iterator instead of list"):
+        reloaded(Annotated[list[int], AfterValidator(iter)], [1])
+
+
+@pytest.mark.parametrize("error", [KeyError, ArithmeticError, re.error, OSError, RuntimeError, StopIteration])
+def test_any_exception_of_a_validator_makes_the_value_invalid(error):
+    def fail(_):
+        raise error("Europe/Berln")
+
+    codec = JsonCodec(Annotated[int, AfterValidator(fail)])
+    for call in (lambda: codec.encode("a", 1), lambda: codec.decode("a", b"1")):
+        with pytest.raises(InvalidValue, match=f"{error.__name__}: .?Europe/Berln"):
+            call()
+
+
+def test_an_undefined_type_is_not_blamed_on_the_value():
+    with pytest.raises(pydantic.PydanticUserError, match="not fully defined"):
+        JsonCodec(create_model("Parent", child=("Undefined", ...))).decode("a", b"{}")
 
 
 def test_a_masked_secret_is_stored_with_a_warning_at_the_callers_line():
