@@ -455,7 +455,9 @@ class AsyncClient(DefaultOptions):
         exact: bool = True,
     ) -> AsyncCollection[Any]:
         """Return a typed view of the keys under ``prefix``. See :meth:`Client.collection`."""
-        view = View(prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact)
+        view = View(
+            prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact, self._opened_prefixes
+        )
         return AsyncCollection(self, view)
 
     def scan(

@@ -48,7 +48,8 @@ class Listing(Generic[T]):
             raise ValueError(f"limit must be an integer above 0, not {limit!r}")
         self._view, self._prefix, self._skipped = view, view.keys.prefix_of(parts), skipped_errors(on_invalid)
         self._order = _order(view, parts, start, end, reverse)
-        self._reverse, self._expects_order = reverse, view.hash_tag and bool(parts)
+        self._reverse, self._expects_order = bool(reverse), view.hash_tag and bool(parts or reverse)
+        self._has_parts = bool(parts)
         self._previous: bytes | None = None
         self._missing = limit
         self.is_complete = False
@@ -68,9 +69,11 @@ class Listing(Generic[T]):
 
     def _convert(self, entry: ScanEntry, decode: Callable[[ScanEntry], R]) -> R | None:
         if self._expects_order:
-            if self._previous is not None and (entry.key > self._previous) == self._reverse:
-                self._view.warn_unsorted()
-            self._previous = entry.key
+            # Without its closing brace, a first part sorts before the longer ones that begin with it.
+            position = entry.key.replace(b"}", b"\0")
+            if self._previous is not None and (position > self._previous) == self._reverse:
+                self._view.warn_unsorted(has_parts=self._has_parts)
+            self._previous = position
         if is_internal(entry.key, self._prefix):
             return None
         try:
@@ -89,9 +92,10 @@ class Listing(Generic[T]):
             raise ValueError("limit must be an integer above 0; to list all keys, use items()")
         # A scan can continue from the position of another scan, and would then omit keys. A page's cursor therefore
         # begins with a checksum of what it lists.
-        listed = self._view.keyspace.encode() + self._prefix + (repr(self._order).encode() if self._order else b"")
-        checksum = crc32(listed).to_bytes(4)
-        position = None if cursor in (None, "") else _position_in(cursor, checksum)
+        listed = self._view.keyspace.encode() + self._prefix
+        checksum = crc32(listed + (repr(self._order).encode() if self._order else b"")).to_bytes(4)
+        # The checksum of version 0.7 omits the bounds and the direction, and applications keep cursors in URLs.
+        position = None if cursor in (None, "") else _position_in(cursor, (checksum, crc32(listed).to_bytes(4)))
         items, is_degraded = list[Item[T]](), False
         while True:
             # Once the page is full, a scan only looks for a further key.
@@ -120,6 +124,7 @@ class Listing(Generic[T]):
         while True:
             scanned: ScanPage = yield methodcaller("scan_page", **scan, cursor=position)
             keys = self._own_keys(scanned)
+            self._view.warn_if_foreign(keys)
             replies: list[PutReply] = yield methodcaller("delete_many", keys, raise_on_error=True, **options)
             count += len(keys)
             is_degraded |= scanned.degraded or any(reply.degraded for reply in replies)
@@ -139,36 +144,39 @@ class Listing(Generic[T]):
 
 
 def _order(
-    view: View[T], parts: tuple[Part, ...], start: Key | None, end: Key | None, reverse: bool
+    view: View[T], parts: tuple[Part, ...], start: Key | bytes | None, end: Key | bytes | None, reverse: bool
 ) -> dict[str, bytes | bool]:
-    """Return the arguments of a scan that need sorted keys. A node refuses them if the placement does not sort."""
-    if type(reverse) is not bool:
-        raise TypeError(f"reverse must be a bool, not {type(reverse).__name__}")
+    """Return the arguments of a scan that need sorted keys. A node refuses them if the placement does not sort.
+
+    A bound in bytes is a stored key, as in the client's ``scan``.
+    """
     order: dict[str, bytes | bool] = {"reverse": True} if reverse else {}
     for name, bound in (("start", start), ("end", end)):
-        if bound is not None:
+        if isinstance(bound, bytes):
+            order[name] = bound
+        elif bound is not None:
             order[name] = view.keys.encode(bound)
             if parts and bound[: len(parts)] != parts:
                 raise ValueError(f"{name} must be a whole key that begins with {parts!r}, not {bound!r}")
-    # The closing brace sorts after the letters, so even the placement ``one`` would put "ab" before "a".
-    if order and view.hash_tag and not parts and not _share_first_part(start, end):
-        raise BadRequest(
-            "start, end and reverse need sorted keys; with hash_tag=True, a placement sorts only the keys that have "
-            "the same first part, so pass that part, as in page(('acme',), reverse=True)"
-        )
+            # The closing brace sorts after the letters, so even the placement ``one`` would put "ab" before "a".
+            if view.hash_tag and not parts and not _share_first_part(start, end):
+                raise BadRequest(
+                    "start and end need sorted keys; with hash_tag=True, a placement sorts only the keys that have the "
+                    "same first part, so pass that part, as in page(('acme',), start=('acme', 7))"
+                )
     return order
 
 
-def _share_first_part(start: Key | None, end: Key | None) -> bool:
-    return isinstance(start, tuple) and isinstance(end, tuple) and start[0] == end[0]
+def _share_first_part(start: Key | bytes | None, end: Key | bytes | None) -> bool:
+    return isinstance(start, tuple) and isinstance(end, tuple) and start[:1] == end[:1]
 
 
-def _position_in(cursor: object, checksum: bytes) -> bytes:
+def _position_in(cursor: object, checksums: tuple[bytes, ...]) -> bytes:
     """Return the scan's cursor that a page's cursor contains."""
     if isinstance(cursor, str):
         with suppress(ValueError):
             decoded = b64decode(cursor + "=" * (-len(cursor) % 4), "-_", validate=True)
-            if decoded.startswith(checksum) and (position := decoded.removeprefix(checksum)):
+            if decoded[:4] in checksums and (position := decoded[4:]):
                 return position
     raise BadRequest(
         "cursor must be the cursor of an earlier page of this collection, with the same first parts, bounds and "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvbus.client.api.options import CAS_OPTIONS, DELETE_OPTIONS, READ_OPTIONS, WRITE_OPTIONS, WriteOptions
+from kvbus.client.api.options import CAS_OPTIONS, DELETE_OPTIONS, GET_OPTIONS, READ_OPTIONS, WRITE_OPTIONS, WriteOptions
 
 
 class ConditionalOptions(WriteOptions, total=False):
@@ -20,10 +20,11 @@ class ConditionalOptions(WriteOptions, total=False):
 
 _REPORTS = frozenset({"receipt", "explain"})
 """The options that add a report to the client's reply. They do not apply to a method that returns no reply."""
+_SCAN_OPTIONS = READ_OPTIONS | {"with_ttl", "with_rev"}
 
 ACCEPTED_OPTIONS = {
-    "get": READ_OPTIONS,
-    "get_many": READ_OPTIONS,
+    "get": GET_OPTIONS,
+    "get_many": GET_OPTIONS,
     "entry": READ_OPTIONS - _REPORTS,
     "put": WRITE_OPTIONS | {"ctx", "if_rev"},
     "put with if_rev": CAS_OPTIONS,
@@ -33,8 +34,8 @@ ACCEPTED_OPTIONS = {
     "delete_many": DELETE_OPTIONS,
     "modify": WRITE_OPTIONS,
     "touch": (DELETE_OPTIONS | {"rev"}) - _REPORTS,
-    "page": READ_OPTIONS,
-    "items": READ_OPTIONS | {"page_keys"},
+    "page": _SCAN_OPTIONS,
+    "items": _SCAN_OPTIONS | {"page_keys"},
     "keys": READ_OPTIONS - _REPORTS,
     "count": READ_OPTIONS - _REPORTS,
     "clear": DELETE_OPTIONS - _REPORTS,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from logging import getLogger
 from operator import methodcaller
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
@@ -12,6 +13,7 @@ from kvbus.client.api.watch import Change
 from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.collection.keys import Key, KeyFormat, Part, is_internal
 from kvbus.client.collection.options import ACCEPTED_OPTIONS
+from kvbus.client.collection.prefixes import OpenedPrefixes
 from kvbus.client.failures import InvalidValue, Siblings
 from kvbus.client.replies import GetReply, ScanEntry
 from kvbus.client.values.json_codec import JsonCodec
@@ -82,10 +84,13 @@ class View(Generic[T]):
         hash_tag: bool,
         merge: Callable[[list[T]], T] | None,
         exact: bool,
+        opened: OpenedPrefixes,
     ) -> None:
         self.keys, self.keyspace, self.hash_tag = KeyFormat(prefix, hash_tag=hash_tag), keyspace, hash_tag
         self._codec, self._merge = JsonCodec[T](value_type, exact), merge
         self._has_warned = False
+        opened.add(keyspace, prefix)
+        self.warn_if_foreign = partial(opened.warn_if_foreign, keyspace, prefix)
 
     def options(self, method: str, options: Mapping[str, object]) -> dict[str, Any]:
         """Return the options that the collection's ``method`` passes to the client."""
@@ -151,13 +156,16 @@ class View(Generic[T]):
         ttl_ms = None if None in reply.ttls_ms else max(cast("list[int]", reply.ttls_ms))
         return Entry(cast("T", self.decode(key, reply.values, reply.ctx)), reply.rev, ttl_ms)
 
-    def warn_unsorted(self) -> None:
-        """Warn once that a scan has returned the keys of one hash tag out of order."""
+    def warn_unsorted(self, *, has_parts: bool) -> None:
+        """Warn once that a scan has returned the keys of one hash tag, or the hash tags themselves, out of order."""
         if not self._has_warned:
             self._has_warned = True
             warn_caller(
                 f"hash_tag=True has no effect, and listings are not sorted, because the keyspace {self.keyspace} has "
                 "the placement keys; use a keyspace that was added with --placement tags"
+                if has_parts
+                else "with hash_tag=True, only the keys that have the same first part are sorted; pass that part, as "
+                "in page(('acme',), reverse=True)"
             )
 
 

@@ -133,7 +133,7 @@ class Collection(Generic[T]):
 
         Args:
             parts: The first parts of the keys. The default matches all keys.
-            start: The lowest key to return, including its first parts.
+            start: The lowest key to return, including its first parts. A bound in bytes is a stored key.
             end: The exclusive upper bound of the keys, including its first parts.
             reverse: Whether to return the keys in descending order. ``start`` remains the lower bound.
             cursor: The cursor of the previous page. No cursor leads to keys that begin with other parts.
@@ -142,7 +142,7 @@ class Collection(Generic[T]):
             **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each request.
 
         Raises:
-            BadRequest: The keys are not sorted, or the cursor belongs to other parts, bounds or another direction.
+            BadRequest: The keys are not sorted, or the cursor belongs to another listing.
         """
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         return self._perform(listing.page(cursor, self._view.options("page", options)))
@@ -206,7 +206,8 @@ class Collection(Generic[T]):
     ) -> DeletedCount:
         """Delete the keys that :meth:`keys` would return, and return their number. See :meth:`Client.delete_prefix`.
 
-        The call is not atomic. It leaves keys that no collection can have written.
+        The call is not atomic. It leaves keys that no collection can have written. It warns before it deletes a key
+        under the longer prefix of another collection that this client has opened.
         """
         return self._perform(Listing(self._view, parts, start, end).clear(self._view.options("clear", options)))
 

@@ -613,12 +613,14 @@ class BlockingOperations(DefaultOptions, ABC):
                 same first part are then sorted, and one transaction can use them.
             merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``.
             exact: Whether a put raises ``InvalidValue`` if the value would come back different, as an instance of a
-                subclass would, and warns if pydantic masks a secret.
+                subclass would, and warns if pydantic masks a secret. The type's own code may normalise the value.
 
         Raises:
             ConfigError: The type needs pydantic, which is not installed.
         """
-        view = View(prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact)
+        view = View(
+            prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact, self._opened_prefixes
+        )
         return Collection(cast("Any", self), view)
 
     def semaphore(

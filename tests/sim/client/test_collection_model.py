@@ -91,6 +91,9 @@ class Model:
             is_sorted = self.placement != "keys" and has_one_tag
         else:
             is_sorted = self.placement == "one"
+        if self.placement == "one" and not is_sorted and [*order] == ["reverse"]:
+            # The call reverses the stored order, and warns if that differs from the order of the keys.
+            return
         if order and not is_sorted:
             with pytest.raises(BadRequest, match="placement"):
                 await self.call(method, parts, **order)

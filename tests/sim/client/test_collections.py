@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 import sys
+import warnings
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import count
+from itertools import count, permutations
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -232,9 +233,43 @@ def test_cursor_of_another_listing_is_refused(client, prefix):
     ):
         with pytest.raises(BadRequest, match="cursor of an earlier page"):
             collection.page(parts, cursor=wrong)
-    for order in ({"reverse": True}, {"start": ("a", 0)}, {"end": ("a", 9)}):
-        with pytest.raises(BadRequest, match="cursor of an earlier page"):
-            numbers.page(("a",), cursor=cursor, **order)
+    orders = {"reverse": True}, {"start": ("a", 0)}, {"end": ("a", 9)}
+    for order, other in permutations((*orders, {}), 2):
+        if order:
+            with pytest.raises(BadRequest, match="cursor of an earlier page"):
+                numbers.page(("a",), cursor=numbers.page(("a",), limit=1, **order).cursor, **other)
+
+
+def test_the_listing_calls_of_version_0_7_keep_working(client, prefix):
+    numbers = client.collection(prefix, int, keyspace="cp-one")
+    numbers.put_many(dict.fromkeys("abcd", 1))
+    # That version began every cursor with the checksum of an ascending page.
+    cursors = [urlsafe_b64decode(numbers.page(limit=2, reverse=each).cursor + "==") for each in (None, 1)]
+    old_cursor = urlsafe_b64encode(cursors[0][:4] + cursors[1][4:]).decode()
+    assert numbers.page(reverse=True, cursor=old_cursor).items == [("b", 1), ("a", 1)]
+    assert [*numbers.items(start=f"{prefix}c".encode(), with_rev=True)] == [("c", 1), ("d", 1)]
+    assert numbers.get("a", with_ttl=True) == 1
+
+
+def test_a_reversed_listing_of_several_hash_tags_warns_if_it_is_out_of_order(client, prefix):
+    numbers = client.collection(prefix, int, keyspace="cp-one", hash_tag=True)
+    numbers.put_many({"a": 1, "b": 2})
+    assert [*numbers.keys(reverse=True)] == ["b", "a"]
+    numbers.put("ab", 3)
+    with pytest.warns(UserWarning, match="same first part"):
+        numbers.page(reverse=True)
+
+
+@pytest.mark.parametrize(("short", "long"), [("order", "order_lines"), ("user/", "user/settings/")])
+def test_clear_warns_before_it_deletes_the_keys_of_another_collection(client, prefix, short, long):
+    outer, inner = (client.collection(prefix + each, int, keyspace="cp-one") for each in (short, long))
+    outer.put(("a", 1), 1)
+    assert outer.clear() == 1
+    inner.put_many({("a", 1): 2, ("b", 1): 3})
+    with warnings.catch_warnings(action="error"), pytest.raises(UserWarning, match=f"also deletes .*{long}"):
+        outer.clear()
+    assert (outer.clear(("a",)), client.collection(prefix + short, keyspace="ap-one").clear()) == (0, 0)
+    assert inner.clear() == 2
 
 
 def test_mistakes_are_refused_with_the_remedy(client, prefix):
