@@ -628,7 +628,7 @@ class Node:
             stats |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}
         stats["topology_epoch"] = self.topology.epoch
         stats["moving_replicas"] = len(pending_moves(self.topology.state))
-        return stats | self._membership.stats()
+        return stats | self.topology.loss_report().stats() | self._membership.stats()
 
 
 def _has_effects(out: Effects) -> bool:

@@ -15,6 +15,7 @@ from kvbus.core.topology.addresses import in_domain, is_wildcard
 from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry, Rows
 from kvbus.core.topology.features import COPYSETS
+from kvbus.core.topology.loss_report import LossReport
 from kvbus.core.topology.member import Member, MemberHealth
 from kvbus.core.topology.switch import origin_spaces
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
@@ -219,7 +220,12 @@ class Topology:
             "owners": [list(row) for row in self.owners],
             "moving": pending_moves(self.state),
             **({"copysets": True} if self.state.copysets else {}),
+            **self.loss_report().reply_fields(),
         }
+
+    def loss_report(self) -> LossReport:
+        """Return the losses of data, as clients see them."""
+        return LossReport.of(self.state, self.raft_group_of)
 
     # Plug-ins may use these earlier names.
     renew = update

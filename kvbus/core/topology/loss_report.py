@@ -1,0 +1,71 @@
+"""A cluster's lost data as clients and metrics see it. Source: PROTOCOL.md, "Lost data"."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.losses import Outcome
+from kvbus.core.types import NodeIndex
+
+
+class LossReport(NamedTuple):
+    """The field ``losses`` of a reply.
+
+    Attributes:
+        epoch: The last epoch in which a loss was found, or 0.
+        refused: The partitions whose Raft groups have lost their data, and therefore refuse all requests.
+        emptied: The partitions that have lost all replicas in the other keyspaces, and keep serving.
+        members: The members that have lost their replicas of ``refused`` and ``emptied``.
+        incomplete: The partitions whose Raft groups have continued from a minority, and may lack writes.
+        incomplete_members: The members that had lost their replicas of ``incomplete``.
+    """
+
+    epoch: int = 0
+    refused: Sequence[int] = ()
+    emptied: Sequence[int] = ()
+    members: Sequence[str] = ()
+    incomplete: Sequence[int] = ()
+    incomplete_members: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, document: Document, raft_group_of: Sequence[int]) -> LossReport:
+        """Describe the losses that ``document`` records."""
+        losses = document.losses
+
+        def partitions(outcome: Outcome) -> list[int]:
+            groups = frozenset(losses.groups_with(outcome))
+            return [partition for partition, group in enumerate(raft_group_of) if group in groups]
+
+        def members(outcome: Outcome, others: Iterable[NodeIndex] = ()) -> list[str]:
+            nodes = [node for group in losses.groups_with(outcome) for node in losses.groups[group].directories]
+            return [document.entries[node].member.name for node in sorted({*nodes, *others})]
+
+        return cls(
+            epoch=losses.epoch,
+            refused=partitions(Outcome.LOST),
+            emptied=sorted(losses.partitions),
+            members=members(Outcome.LOST, losses.emptied),
+            incomplete=partitions(Outcome.INCOMPLETE),
+            incomplete_members=members(Outcome.INCOMPLETE),
+        )
+
+    @classmethod
+    def from_reply(cls, reply: Mapping[str, object]) -> LossReport:
+        """Decode the result of :meth:`reply_fields`."""
+        fields = cast("Mapping[str, Any]", reply.get("losses", {}))
+        return cls(**{name: fields[name] for name in cls._fields if name in fields})
+
+    def reply_fields(self) -> dict[str, object]:
+        """Return the fields to add to a reply. There are none if the cluster has never lost data."""
+        return {"losses": self._asdict()} if self.epoch else {}
+
+    @property
+    def is_data_lost(self) -> bool:
+        """Whether some partitions wait for their volumes, or for the operator's consent to continue without them."""
+        return bool(self.refused or self.emptied)
+
+    def stats(self) -> dict[str, int]:
+        """Return the gauges by name."""
+        return {"lost_partitions": len({*self.refused, *self.emptied}), "incomplete_partitions": len(self.incomplete)}
