@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from stat import S_IRGRP
 from typing import cast
 
 import zmq
@@ -151,7 +152,7 @@ def _install_client_key(folder: Path, name: str, key_pair: KeyPair, clients: str
     path = folder / f"{name}.key"
     servers = tuple(pair.public for pair in cluster_keys(folder))
     staged = path.with_suffix(".key.new")
-    _write_client(staged, ClientKey(servers, key_pair), name)
+    _write_client(staged, ClientKey(servers, key_pair), replaces=path)
     try:
         _write_clients(folder, clients)
     except BaseException:
@@ -161,13 +162,14 @@ def _install_client_key(folder: Path, name: str, key_pair: KeyPair, clients: str
     return path
 
 
-def _write_client(path: Path, key: ClientKey, name: str = "") -> None:
-    name = name or path.stem
+def _write_client(path: Path, key: ClientKey, replaces: Path | None = None) -> None:
+    name = (replaces or path).stem
     _write(
         path,
         f"# The secret credentials of the client {name}. ZeroMQ's options: curve_serverkey, curve_publickey,\n"
         f"# curve_secretkey.\nserver = {_listed(key.servers)}\n"
         f'public = "{key.pair.public.decode()}"\nsecret = "{key.pair.secret.decode()}"\n',
+        replaces=replaces,
     )
 
 
@@ -176,7 +178,7 @@ def _write_clients(folder: Path, text: str) -> None:
     # Resolve the path, because the file may be a symbolic link into a version-controlled directory.
     path = (folder / CLIENTS_FILE).resolve()
     staged = path.with_name(f"{path.name}.new")
-    _write(staged, text, _PUBLIC_MODE)
+    _write(staged, text, _PUBLIC_MODE, replaces=path)
     try:
         client_grants(staged.parent, staged.name)
     except ConfigError as error:
@@ -185,17 +187,34 @@ def _write_clients(folder: Path, text: str) -> None:
     staged.replace(path)
 
 
-def _write(path: Path, text: str, mode: int = _SECRET_MODE) -> None:
-    """Write a file atomically, so that it is never visible with partial contents or the wrong permissions."""
+def _write(path: Path, text: str, mode: int = _SECRET_MODE, *, replaces: Path | None = None) -> None:
+    """Write a file atomically, so that it is never visible with partial contents or the wrong permissions.
+
+    ``replaces`` is the file that the caller will replace with the new one, if that is not ``path`` itself.
+    """
     staged = path.with_name(f"{path.name}.tmp")
     staged.unlink(missing_ok=True)
     try:
         with os.fdopen(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
+            _keep_readers(replaces or path, file.fileno(), mode)
             file.write(text)
         staged.replace(path)
     except BaseException:
         staged.unlink(missing_ok=True)
         raise
+
+
+def _keep_readers(replaced: Path, descriptor: int, mode: int) -> None:
+    """Give a new file the owner and the group of the file that it replaces, because a node may run as another user."""
+    if not (replaced.exists() and hasattr(os, "fchown")):
+        return
+    status = replaced.stat()
+    # Only root may give a file away, and some file systems have neither owners nor modes.
+    with suppress(PermissionError):
+        os.fchmod(descriptor, mode)
+        os.fchown(descriptor, status.st_uid, status.st_gid)
+        if not status.st_uid:
+            os.fchmod(descriptor, mode | status.st_mode & S_IRGRP)
 
 
 def _keys_of(folder: Path, name: str) -> list[str]:

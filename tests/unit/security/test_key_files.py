@@ -208,3 +208,42 @@ def test_client_key_rotation_can_be_repeated(keys: Path) -> None:
         assert drop_old_client_keys(keys, "shop") == 1
         valid = [key for key, grant in client_grants(keys).items() if grant.name == "shop"]
         assert valid == [client_key(keys / "shop.key").pair.public]
+
+
+@pytest.mark.parametrize(
+    ("owner", "secret_mode"), [(65534, 0o600), (0, 0o640)], ids=["node's own", "root's for a group"]
+)
+@pytest.mark.parametrize(
+    "change",
+    [
+        replace_cluster_key,
+        drop_old_cluster_keys,
+        partial(replace_client_key, name="shop"),
+        partial(drop_old_client_keys, name="shop"),
+        partial(add_client, name="other", role="read", keyspaces=()),
+    ],
+)
+def test_files_that_root_replaces_stay_readable_for_their_users(keys, monkeypatch, change, owner, secret_mode):
+    # Ownership is imitated, so that the test needs no privileges.
+    owners, real_stat = {}, Path.stat
+    for path in keys.iterdir():
+        path.chmod(secret_mode if path.suffix == ".key" else 0o644)
+        owners[path.stat().st_ino] = owner, 65534
+        os.link(path, keys.parent / path.name)
+
+    def stat(path, **options):
+        status = real_stat(path, **options)
+        return os.stat_result((*status[:4], *owners.get(status.st_ino, (0, 0)), *status[6:]))
+
+    def access():
+        return {path.name: (each.st_uid, each.st_gid, each.st_mode) for path in keys.iterdir() for each in [stat(path)]}
+
+    monkeypatch.setattr(Path, "stat", stat)
+    monkeypatch.setattr(os, "geteuid", lambda: 65534)
+    monkeypatch.setattr(os, "fchown", lambda descriptor, *ids: owners.update({os.fstat(descriptor).st_ino: ids}))
+    before, umask = access(), os.umask(0o077)
+    try:
+        change(keys)
+    finally:
+        os.umask(umask)
+    assert access().items() >= before.items()
