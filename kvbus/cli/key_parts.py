@@ -110,12 +110,16 @@ def _uuid(fields: dict[str, object]) -> UUID:
 
 def _has_hash_tag(prefix: str, connection: ClusterConnection, deadline_ms: int) -> bool:
     """Return whether a collection's keys have a hash tag. If it has no keys, the keyspace's placement decides."""
-
-    def has_keys(start: bytes) -> bool:
-        return any(not is_internal(each.key, start) for each in connection.client.scan(start, deadline_ms=deadline_ms))
-
-    if "{" in prefix:
-        return False
-    if has_keys(f"{prefix}{{".encode()):
+    if has_tagged_keys(prefix, connection, deadline_ms):
         return True
-    return connection.keyspaces[connection.keyspace].get("placement") == "tags" and not has_keys(prefix.encode())
+    has_tags = "{" not in prefix and connection.keyspaces[connection.keyspace].get("placement") == "tags"
+    return has_tags and not _has_keys(prefix.encode(), connection, deadline_ms)
+
+
+def has_tagged_keys(prefix: str, connection: ClusterConnection, deadline_ms: int) -> bool:
+    """Return whether the collection with this prefix already has keys with a hash tag."""
+    return "{" not in prefix and _has_keys(f"{prefix}{{".encode(), connection, deadline_ms)
+
+
+def _has_keys(start: bytes, connection: ClusterConnection, deadline_ms: int) -> bool:
+    return any(not is_internal(each.key, start) for each in connection.client.scan(start, deadline_ms=deadline_ms))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from math import inf
@@ -31,6 +31,8 @@ _QUEUE_SECONDS = 0.2
 """A batch is sized to take this much longer than the fastest one, because other clients' requests queue behind it."""
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
 """The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
+_REMEMBERED_KEYS = 250_000
+"""Only repetitions of the first keys of a file are noticed, which bounds the memory for them to about 20 MB."""
 
 
 @dataclass(slots=True)
@@ -39,7 +41,8 @@ class Tally:
 
     ``problems`` holds the error messages in file order. All valid records before line ``stored_before`` are stored.
     ``stopped`` is the reason why the rest of the file was not read. ``skipped`` describes the keys of a Redis
-    database that cannot be copied.
+    database that cannot be copied. ``repeated`` counts the loaded records that have replaced an earlier record of the
+    file, and ``first_repeat`` is the line and the key of the first one.
     """
 
     loaded: int = 0
@@ -47,6 +50,8 @@ class Tally:
     stopped: str = ""
     degraded: int = 0
     expired: int = 0
+    repeated: int = 0
+    first_repeat: tuple[int, bytes] | None = None
     bad_lines: list[int] = field(default_factory=list[int])
     failed: list[ClientError] = field(default_factory=list[ClientError])
     problems: list[str] = field(default_factory=list[str])
@@ -107,6 +112,7 @@ class BulkWriter:
         self._clock = clock
         self._prepare = prepare
         self._prepared: set[str] = set()
+        self._key_hashes: set[int] = set()
         self._new_pipeline = new_pipeline
         self._keyspaces = keyspaces
         self._only = only
@@ -179,6 +185,9 @@ class BulkWriter:
             self._tally.stored_before = chunk[min(failed)][0]
         self._tally.failed += failed.values()
         self._tally.loaded += len(records) - len(failed)
+        # A scan of Redis may return a key twice, which loses nothing.
+        if chunk[0][0]:
+            self._count_repeats((chunk[index][0], record) for index, record in records if index not in failed)
         if not self._tally.failed:
             # Use the last record's own line number, not the one after it, because the next record may begin on the same
             # line.
@@ -191,6 +200,15 @@ class BulkWriter:
                 problems[index] = f"{readable(cast('Record', chunk[index][1]).key)}: {_error_text(error, origin)}"
         for index, problem in sorted(problems.items()):
             self._tally.problems.append(f"line {line}: {problem}" if (line := chunk[index][0]) else problem)
+
+    def _count_repeats(self, loaded: Iterable[tuple[int, Record]]) -> None:
+        for line, record in loaded:
+            key_hash = hash((record.keyspace or self._only or DEFAULT_KEYSPACE, record.key))
+            if key_hash in self._key_hashes:
+                self._tally.repeated += 1
+                self._tally.first_repeat = self._tally.first_repeat or (line, record.key)
+            elif len(self._key_hashes) < _REMEMBERED_KEYS:
+                self._key_hashes.add(key_hash)
 
     def _aged(self, record: Record) -> Record:
         """Subtract the time since the dump from the record's TTLs, and drop the versions that have expired."""

@@ -40,7 +40,7 @@ _CALL = re.compile(r"[(|]")
 
 
 class Columns(NamedTuple):
-    """The user's CSV options: the key column, the value column, and whether to skip unknown columns."""
+    """The columns or JSON fields that the user has chosen for keys and values, and whether to skip unknown columns."""
 
     key: str | None = None
     value: str | None = None

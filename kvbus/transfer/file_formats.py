@@ -11,6 +11,7 @@ from typing import cast
 
 from kvbus.errors import ConfigError
 from kvbus.transfer.csv_tables import Columns, Entry, header_in, rows
+from kvbus.transfer.documents import record_of_document
 from kvbus.transfer.etcd_consul import EmptyValues, Note, exported
 from kvbus.transfer.records import (
     COLLECTION_FIELDS,
@@ -82,11 +83,11 @@ def _entries(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[En
     lines = chain(head, lines)
     if first_lines[0][0] not in "[{":
         return _table(lines, columns, note)
-    if columns != _ANY_TABLE:
-        raise ConfigError("the file is JSON, but --key, --value and --skip-others apply only to CSV; omit them")
+    if columns != _ANY_TABLE and columns.key is None:
+        raise ConfigError("the file is JSON, so --value and --skip-others need --key; name the field of the keys")
     if first_lines[0][0] == "[" or _is_single_document(first_lines):
-        return _document("".join(text for _, text in lines), note)
-    return _json_lines(lines, note)
+        return _document("".join(text for _, text in lines), columns, note)
+    return _json_lines(lines, columns, note)
 
 
 def _is_single_document(first_lines: Sequence[str]) -> bool:
@@ -100,24 +101,25 @@ def _is_single_document(first_lines: Sequence[str]) -> bool:
     return False
 
 
-def _json_lines(lines: Iterable[Line], note: Note) -> Iterator[Entry]:
+def _json_lines(lines: Iterable[Line], columns: Columns, note: Note) -> Iterator[Entry]:
     for number, line in lines:
         if line.isspace():
             continue
         try:
-            for record in _records(decoder.decode(line), note):
+            for record in _records(decoder.decode(line), columns, note):
                 yield number, record
         except (ValueError, RecursionError) as error:
             yield number, _problem(error)
 
 
-def _document(text: str, note: Note) -> Iterator[Entry]:
+def _document(text: str, columns: Columns, note: Note) -> Iterator[Entry]:
     """Yield the records of a JSON array, or of consecutive objects that may span several lines.
 
     If the file is a single object, that object may instead map keys to values.
     """
     number, counted, at = 1, 0, 0
-    is_first = True
+    # With a field for the keys, every object is one record.
+    is_first = columns.key is None
     is_array = text.lstrip().startswith("[")
     while (at := cast("re.Match[str]", _BETWEEN.match(text, at)).end()) < len(text):
         number, counted = number + text.count("\n", counted, at), at
@@ -137,7 +139,7 @@ def _document(text: str, note: Note) -> Iterator[Entry]:
             return
         is_first = False
         try:
-            for record in _records(decoded, note):
+            for record in _records(decoded, columns, note):
                 yield number, record
         except BadRecord as error:
             yield number, (_ambiguity(decoded) if is_alone and not is_array else None) or error
@@ -149,7 +151,7 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
     titles: list[Line] = []
     for number, line in lines:
         if line.lstrip().startswith("{"):
-            return _json_lines(chain(titles, [(number, line)], lines), note)
+            return _json_lines(chain(titles, [(number, line)], lines), columns, note)
         if header := header_in(number, line, columns):
             return rows(header, columns, (text for _, text in lines))
         titles.append((number, line))
@@ -168,8 +170,10 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
     )
 
 
-def _records(decoded: object, note: Note) -> Iterable[Record | BadRecord]:
+def _records(decoded: object, columns: Columns, note: Note) -> Iterable[Record | BadRecord]:
     """Return the single record that an object describes, or all records in an etcd or Consul object."""
+    if columns.key is not None:
+        return [record_of_document(decoded, columns.key, columns.value)]
     if not isinstance(decoded, dict):
         raise BadRecord(f"write {_EXAMPLE}")
     fields = cast("dict[str, object]", decoded)

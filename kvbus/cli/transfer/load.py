@@ -17,6 +17,7 @@ import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
+from kvbus.cli.key_parts import has_tagged_keys
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -37,9 +38,11 @@ from kvbus.cli.output import (
     say,
 )
 from kvbus.cli.transfer.progress import progress
+from kvbus.client.collection.keys import KeyFormat
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
+from kvbus.system.byte_text import readable
 from kvbus.transfer.bulk_writer import BulkWriter, Tally
 
 if TYPE_CHECKING:
@@ -52,7 +55,7 @@ _TRUNCATED = (
     "the dump is incomplete, because its last record is missing; load a complete copy, "
     "or pass --partial if you removed records on purpose"
 )
-_TABLES = "CSV and text encoding"
+_TABLES = "Columns, fields and text encoding"
 _URL = re.compile(r"://|^[^:]*:.*@|password=|^[\w.-]+:[0-9]+(/[0-9]*)?$")
 """It also matches mistyped URLs, because the error for a missing file would show their passwords."""
 
@@ -83,10 +86,12 @@ def load(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
     key: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="Column that holds the keys.", rich_help_panel=_TABLES)
+        str | None,
+        typer.Option(metavar="COLUMN", help="Column or JSON field that holds the keys.", rich_help_panel=_TABLES),
     ] = None,
     value: Annotated[
-        str | None, typer.Option(metavar="COLUMN", help="Column that holds the values.", rich_help_panel=_TABLES)
+        str | None,
+        typer.Option(metavar="COLUMN", help="Column or JSON field that holds the values.", rich_help_panel=_TABLES),
     ] = None,
     skip_others: Annotated[
         bool, typer.Option("--skip-others", help="Ignore unknown columns.", rich_help_panel=_TABLES)
@@ -123,10 +128,22 @@ def load(
             "--partial", help="Accept a dump that lacks its end marker, for example after filtering with grep."
         ),
     ] = False,
+    collection: Annotated[
+        str | None,
+        typer.Option(metavar="PREFIX", help="Store each key as a collection with this prefix stores a string key."),
+    ] = None,
+    hash_tag: Annotated[
+        bool | None,
+        typer.Option(
+            "--hash-tag/--no-hash-tag",
+            help="With --collection, whether it has a hash tag. By default, it has one if its existing keys have one.",
+        ),
+    ] = None,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, an etcd or Consul export, or Redis.
 
-    A CSV file begins with a header row that names its columns: key, value and optionally ttl_ms.
+    A CSV file begins with a header row that names its columns: key, value and optionally ttl_ms. With --key, a JSON
+    file may hold any documents, such as a MongoDB export, and each whole document is stored unless --value is given.
 
     A URL copies the strings, hashes and sets of a running Redis or Valkey server with their TTLs. Use rediss:// for
     TLS, and give a password in the URL or in REDISCLI_AUTH.
@@ -150,7 +167,10 @@ def load(
         "--restart-ttls": restart_ttls,
         "--restart-revisions": restart_revisions,
         "--partial": partial,
+        "--collection": collection is not None,
     }
+    if collection is None and hash_tag is not None:
+        raise typer.BadParameter("requires --collection", param_hint="--hash-tag" if hash_tag else "--no-hash-tag")
     if is_redis and (option := next(filter(file_options.get, file_options), None)):
         raise typer.BadParameter(f"{option} applies only to files; omit it")
     with (
@@ -160,6 +180,7 @@ def load(
     ):
         if ks is not None and not is_redis:
             connection.mode()
+        key_format = None if collection is None else _key_format(collection, hash_tag, connection, deadline_ms)
         started_at = monotonic()
         # Omit options that have their default value, because the client would validate them again for every put.
         deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
@@ -186,6 +207,8 @@ def load(
                 parsed = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
                 if ks is None and keyspace != DEFAULT_KEYSPACE:
                     parsed = (_with_default_keyspace(entry, keyspace) for entry in parsed)
+                if key_format is not None:
+                    parsed = (_in_collection(entry, key_format) for entry in parsed)
                 size = os.fstat(source.fileno()).st_size if sys.stderr.isatty() and source.seekable() else None
                 with progress(size, source.tell) as advance:
                     writer.write_all(parsed, advance)
@@ -221,6 +244,28 @@ def _with_default_keyspace(entry: Entry, keyspace: str) -> Entry:
     if info is not None and info.keyspaces is not None:
         info = info._replace(keyspaces=dict(zip([keyspace], info.keyspaces.values(), strict=False)))
     return line, record._replace(keyspace=keyspace, info=info)
+
+
+def _key_format(prefix: str, hash_tag: bool | None, connection: ClusterConnection, deadline_ms: int) -> KeyFormat:
+    try:
+        prefix.encode()
+        if hash_tag is None:
+            hash_tag = connection.keyspace in connection.keyspaces and has_tagged_keys(prefix, connection, deadline_ms)
+        return KeyFormat(prefix, hash_tag=hash_tag)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--collection") from None
+
+
+def _in_collection(entry: Entry, key_format: KeyFormat) -> Entry:
+    from kvbus.transfer.records import BadRecord
+
+    line, record = entry
+    if isinstance(record, ValueError):
+        return entry
+    try:
+        return line, record._replace(key=key_format.encode(record.key.decode()))
+    except UnicodeDecodeError:
+        return line, BadRecord(f"the key {readable(record.key)} is not text; load it without --collection")
 
 
 @cache
@@ -261,6 +306,7 @@ def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output, 
                 "failed": len(tally.failed),
                 "degraded": tally.degraded,
                 "expired": tally.expired,
+                "repeated": tally.repeated,
                 "bad_lines": tally.bad_lines,
                 **({"skipped": tally.skipped} if is_redis else {}),
                 "problems": tally.problems + ended,
@@ -269,7 +315,14 @@ def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output, 
             }
         )
         return
-    say(f"{tally.loaded:,} key{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
+    unit = "record" if tally.repeated else "key"
+    say(f"{tally.loaded:,} {unit}{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
+    if tally.first_repeat is not None:
+        line_number, key = tally.first_repeat
+        print_stderr(
+            f"kvbus: records that repeat a key have replaced its earlier value: {tally.repeated:,}; the first is "
+            f"{readable(key)} in line {line_number}; if the keys should differ, select another column with --key"
+        )
     if tally.expired and is_redis:
         print_stderr(f"kvbus: keys that expired during the load were skipped: {tally.expired:,}")
     elif tally.expired:

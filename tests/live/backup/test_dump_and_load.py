@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import typer
 
+from kvbus import Client
 from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.transfer.load import load
 from kvbus.transfer.export import open_output
@@ -34,6 +35,27 @@ def as_json(cluster: LocalCluster, *arguments: str, code: int = 0) -> Any:
 def values_of(cluster: LocalCluster, prefix: str) -> dict[str, list[str]]:
     listing = as_json(cluster, "scan", prefix, "--values")
     return dict(zip(listing["keys"], listing["values"], strict=True))
+
+
+@pytest.mark.parametrize("hash_tag", [False, True])
+def test_collection_finds_every_loaded_document(unharmed_cluster, tmp_path, hash_tag):
+    documents = {name: {"name": name, "size": 2.5} for name in [f"a{chr(code)}é" for code in range(128)]}
+    file, prefix = tmp_path / "documents.jsonl", f"documents-{hash_tag}/"
+    file.write_text("".join(json.dumps(each) + "\n" for each in documents.values()))
+    # The second load recognises the hash tag by the existing keys.
+    for options in (["--hash-tag"] * hash_tag, []):
+        report = as_json(unharmed_cluster, "load", str(file), "--key", "name", "--collection", prefix, *options)
+        assert (report["loaded"], report["repeated"]) == (len(documents), 0)
+        with Client(unharmed_cluster.addresses) as client:
+            assert dict(client.collection(prefix, hash_tag=hash_tag).items()) == documents
+
+
+def test_repeated_keys_are_reported(unharmed_cluster, tmp_path):
+    file = tmp_path / "parts.csv"
+    file.write_text("key,value\nshelf-1,bolt\nshelf-2,nut\nshelf-1,washer\n")
+    done = run_on(unharmed_cluster, "load", str(file))
+    assert done.stdout.startswith("3 records loaded")
+    assert "earlier value: 1; the first is shelf-1 in line 4" in done.stderr
 
 
 def test_corrected_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:

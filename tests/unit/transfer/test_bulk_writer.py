@@ -12,7 +12,7 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import Outcome, PutReply
-from kvbus.errors import Overloaded, RequestTimeout
+from kvbus.errors import Overloaded, RequestTimeout, Unauthorized
 from kvbus.transfer import bulk_writer
 from kvbus.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.transfer.records import Record, Version
@@ -144,3 +144,12 @@ def test_batches_grow_on_a_fast_link(monkeypatch, round_trip_seconds):
 def test_load_does_not_wait_for_each_batch_if_no_node_responds(monkeypatch):
     attempts = 1 + len(bulk_writer._PAUSES_SECONDS)
     assert len(batch_seconds(monkeypatch, 5.0, 100e6, TIMEOUT)) == 2 * attempts
+
+
+def test_stored_records_that_repeat_a_remembered_key_are_counted_across_chunks(monkeypatch):
+    monkeypatch.setattr(bulk_writer, "_REMEMBERED_KEYS", 2)
+    tally = Tally()
+    loading = store(lambda operation: Unauthorized("no") if operation.key == b"refused" else STORED, tally, [])
+    loading.write_chunk([(1, record("refused", "1")), (2, record("a", "1", "2")), (3, record("b", "1"))])
+    loading.write_chunk([(line, record(key, "2")) for line, key in enumerate(["refused", "c", "b", "c", "a"], 4)])
+    assert (tally.loaded, tally.repeated, tally.first_repeat) == (6, 2, (6, b"b"))

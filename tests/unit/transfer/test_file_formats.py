@@ -265,3 +265,20 @@ def test_any_json_gives_records_or_a_clear_error(documents):
     with suppress(ConfigError):
         for _, entry in entries(json.dumps(each) + "\n" for each in documents):
             assert isinstance(entry, Record | BadRecord)
+
+
+@pytest.mark.parametrize("layout", ["{}\n{}\n", "[{},\n{}]"])
+@pytest.mark.parametrize("given_id", ['"7"', "7", '{"$oid": "7"}', '{"$numberLong": "7"}'])
+def test_key_option_takes_the_keys_of_documents_from_a_field(layout, given_id):
+    document = f'{{"_id": {given_id}, "key": "other", "price": 2.50}}'
+    lines = layout.format(document, '{"id": 8}').splitlines(keepends=True)
+    (_, whole), (_, missing) = entries(lines, Columns("_ID"))
+    assert whole == Record(b"7", (Version(document.replace(" ", "").encode(), None),))
+    assert str(missing) == "there is no field '_ID'; use --key to select one of: id"
+    assert next(entries(lines, Columns("_id", "price")))[1] == Record(b"7", (Version(b"2.50", None),))
+
+
+@pytest.mark.parametrize("given_id", ["null", "true", '""', "[1]", '{"a": "b"}', '{"$oid": "7", "a": "b"}', "{}"])
+def test_single_document_without_a_usable_key_is_not_read_as_a_map_of_keys(given_id):
+    ((_, problem),) = entries([f'{{"id": {given_id}}}'], Columns("id"))
+    assert "must be text" in str(problem)
