@@ -396,7 +396,8 @@ class ChangeRequests:
 
         A revision is a log index, which keeps growing only within one Raft group. Under another placement, a key may
         belong to another group. The document does not record the placements of dropped keyspaces, so the revisions
-        skip ahead in any cluster that has used a placement. A request that sets ``rev_base`` chooses its own gap.
+        skip ahead in any cluster that has used a placement. They also do so if a group has lost entries. A request that
+        sets ``rev_base`` chooses its own gap.
         """
         dropped = [each for each in document.dropped if each.name == name]
         bases = [
@@ -410,7 +411,8 @@ class ChangeRequests:
             *(each.placement for each in self._configured_keyspaces.values()),
         ]
         may_change_group = "placement" in document.features or any(each != "keys" for each in placements)
-        return max(bases) + (_MAX_LOG_INDEX if may_change_group and "rev_base" not in fields else 0)
+        may_repeat = may_change_group or bool(document.losses.groups)
+        return max(bases) + (_MAX_LOG_INDEX if may_repeat and "rev_base" not in fields else 0)
 
     def _check_first_keyspace(self, mode: str, document: Document) -> None:
         """Check that the members can start ``mode`` now."""

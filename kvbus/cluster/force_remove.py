@@ -8,12 +8,14 @@ against the topology document from which the members would be removed.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from kvbus.cluster.loss_rules import DirectoryReport
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
+from kvbus.core.remains import Remains
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex, NodeMask
@@ -32,7 +34,8 @@ class Report(NamedTuple):
     """A member's report on its replicas under the topology of ``epoch``.
 
     The report says whether the member's AP replicas are being rebuilt and whether its disk is full. It also gives the
-    state of the member's replica in each Raft group, and the members that it cannot reach or finds slow.
+    state of the member's replica in each Raft group, and the members that it cannot reach or finds slow. ``directory``
+    is None in the report of a version without the feature ``data_loss``.
     """
 
     epoch: int
@@ -40,11 +43,19 @@ class Report(NamedTuple):
     groups: Mapping[int, ReplicaState]
     is_full: bool = False
     unreachable: NodeMask = 0
+    directory: DirectoryReport | None = None
 
     def encode(self, query_id: int) -> bytes:
         """Return the frame that answers the query with the id ``query_id``."""
         groups = [[group_number, *state] for group_number, state in self.groups.items()]
-        fields = {"id": query_id, "epoch": self.epoch, "rebuilding": self.is_rebuilding, "groups": groups}
+        fields: dict[str, object] = {
+            "id": query_id,
+            "epoch": self.epoch,
+            "rebuilding": self.is_rebuilding,
+            "groups": groups,
+        }
+        if (directory := self.directory) is not None:
+            fields["directory"] = [*directory[:-1], [[group, *each] for group, each in directory.groups.items()]]
         return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full, "unreachable": self.unreachable}).encode()
 
 
@@ -67,7 +78,18 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
         groups,
         bool(fields.get("full")),
         int(fields.get("unreachable", 0)),
+        _directory_report(*fields["directory"]) if "directory" in fields else None,
     )
+
+
+def _directory_report(
+    voter: str, has_lost: bool, is_emptied: bool, is_unconfirmed: bool, groups: Sequence[Sequence[int]]
+) -> DirectoryReport:
+    remains = {
+        int(group): Remains(bool(is_learner), bool(lost), bool(has_data), *map(int, numbers))
+        for group, is_learner, lost, has_data, *numbers in groups
+    }
+    return DirectoryReport(str(voter), bool(has_lost), bool(is_emptied), bool(is_unconfirmed), remains)
 
 
 def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:

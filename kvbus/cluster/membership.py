@@ -7,6 +7,7 @@ interruption. The node proposes these changes itself:
 - It takes ownership of the partitions that it has copied, if their quorums allow it (see :mod:`.growth`).
 - It finishes the moves for which it has all data.
 - It completes the adoption of a restored cluster, once it has met all members.
+- It records lost data, and the end of a loss (see :mod:`.loss_monitor`).
 - It leaves the cluster when it is being decommissioned and holds no more data (see :mod:`.departure`).
 """
 
@@ -23,6 +24,7 @@ from kvbus.cluster.departure import Departure, Stage
 from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, Report, decode_report, local_report, query_frame
 from kvbus.cluster.gossip import GOSSIP_JOB
 from kvbus.cluster.growth import adds_replica, keeps_quorums
+from kvbus.cluster.loss_monitor import LossMonitor, trace_losses
 from kvbus.cluster.paxos import (
     ACCEPT,
     ACCEPTED,
@@ -52,6 +54,7 @@ TOPOLOGY_FRAME_KINDS = frozenset(
     bytes([kind]) for kind in (DOCUMENT, DOCUMENT_ACK, PREPARE, PROMISE, ACCEPT, ACCEPTED, QUERY, REPORT)
 )
 """The first bytes of the peer frames that concern the topology."""
+_ACCEPT_LOSS = "admin.accept_loss"
 _DRAIN_POLL_SECONDS = 0.05
 """How often a node that has closed to clients checks whether its requests have finished, so that it can leave."""
 _REANNOUNCE_SECONDS = 1.0
@@ -109,6 +112,7 @@ class Membership:
         modes: Mapping[str, Mode],
         change_requests: ChangeRequests,
         readiness: Readiness,
+        loss_monitor: LossMonitor,
         is_started_by_join: bool = False,
     ) -> None:
         self._is_started_by_join = is_started_by_join
@@ -119,6 +123,7 @@ class Membership:
         self._change_requests = change_requests
         self._metrics = context.metrics
         self._paxos = paxos
+        self.loss_monitor = loss_monitor
         self._readiness, self._peer_supports = readiness, context.peer_supports
         self._engine, self._reserve = context.engine, reserve_of(context.engine)
         # The latest report of each peer. The node asks for reports while it is about to add a replica to a partition.
@@ -161,8 +166,11 @@ class Membership:
             self._learn_offered_document(tick.offered_document, out)
         for peer, is_up in tick.links:
             self._peer_epochs.pop(peer, None)
+            self.loss_monitor.forget(peer)
             if is_up and self._paxos.state.document.epoch > 1:
                 self._announce([peer], out)
+        if GOSSIP_JOB in tick.jobs or tick.links or tick.now >= self.loss_monitor.poll_at:
+            self._poll_losses(tick, out)
         if GOSSIP_JOB in tick.jobs or tick.links:
             if self._readiness.is_adopting():
                 self._propose_adoption(tick.wall_ms)
@@ -179,7 +187,7 @@ class Membership:
         self._previews = [each for each in self._previews if not self._answer_preview(*each, out)]
         self.poll_at = self._paxos.poll(tick.now, send)
         removals: list[ForceRemoval | SelfRemoval] = [*self._force_removals.values(), *self._self_removals.values()]
-        self.poll_at = min([self.poll_at, *(removal.poll_at for removal in removals)])
+        self.poll_at = min([self.poll_at, self.loss_monitor.poll_at, *(removal.poll_at for removal in removals)])
         self._apply_and_announce(out)
         self._departure.update()
         if self._waits_for_requests():
@@ -225,8 +233,8 @@ class Membership:
         Raises:
             ClientError: The request is invalid or unsupported, or too many changes are waiting.
         """
-        requested = self._change_requests.parse(call.op, fields)
-        if call.op not in KEYSPACE_OPERATIONS and (
+        requested = self._parse(call.op, fields)
+        if call.op not in (*KEYSPACE_OPERATIONS, _ACCEPT_LOSS) and (
             immovable_modes := [name for name, mode in self._modes.items() if not getattr(mode, "can_move", False)]
         ):
             raise Unsupported(f"keyspaces of mode {', '.join(immovable_modes)} cannot move to other nodes yet")
@@ -271,6 +279,16 @@ class Membership:
         # Put this node's automatic proposal last, so that it cannot block a force-removal. That proposal has no
         # deadline, and it may be waiting for the member that is to be removed.
         self._paxos.changes.sort(key=lambda change: change.deadline == inf)
+
+    def _parse(self, op: str, fields: Mapping[str, object]) -> Callable[[Document], Document]:
+        if op == _ACCEPT_LOSS:
+            seen_epoch = fields.get("epoch")
+            if seen_epoch is not None and (type(seen_epoch) is not int or seen_epoch < 0):
+                raise BadRequest("epoch must be an unsigned integer")
+            return partial(self.loss_monitor.accept, seen_epoch)
+        change = self._change_requests.parse(op, fields)
+        is_forced = fields.get("lost") is True and fields.get("force") is True
+        return partial(self.loss_monitor.force_remove, change) if is_forced else change
 
     def propose(
         self, change: Callable[[Document], Document], done: Callable[[Document | ClientError], object], now: float
@@ -380,14 +398,12 @@ class Membership:
                 for self_removal in self._self_removals.values():
                     self_removal.record_response(peer)
             elif frame[0] == QUERY:
-                is_full = self._engine.read_only or self._reserve.is_full
-                report = local_report(self._topology.epoch, self._modes, is_full=is_full)
-                prompt = self._links.without_slow(self._links.reachable())
-                report = report._replace(unreachable=self._topology.member_mask & ~prompt)
-                self._send(out, peer, report.encode(int(json.loads(frame[1:]))))
+                self._send(out, peer, self._report().encode(int(json.loads(frame[1:]))))
             elif frame[0] == REPORT:
                 query_id, report = decode_report(frame)
                 self._reports[peer] = report
+                if report.directory is not None:
+                    self.loss_monitor.record_report(peer, report.epoch, report.directory)
                 for removal in self._force_removals.values():
                     if removal.query_id == query_id:
                         removal.record_report(peer, report, now)
@@ -400,6 +416,25 @@ class Membership:
         except (ValueError, KeyError, TypeError, OverflowError, PeerProtocolError) as error:
             out.trace("peer_protocol_error", peer=peer, reason=str(error))
             self._metrics.peer_protocol_errors_total += 1
+
+    def _report(self) -> Report:
+        is_full = self._engine.read_only or self._reserve.is_full
+        report = local_report(self._topology.epoch, self._modes, is_full=is_full)
+        prompt = self._links.without_slow(self._links.reachable())
+        return report._replace(unreachable=self._topology.member_mask & ~prompt, directory=self.loss_monitor.report())
+
+    def _poll_losses(self, tick: Tick, out: Effects) -> None:
+        """If this node has lost data, propose what the members' reports show, and exchange new reports."""
+        if not self.loss_monitor.poll(tick.now):
+            return
+        change, document = partial(self.loss_monitor.record_losses, tick.wall_ms), self._paxos.state.document
+        if not self._is_proposing and change(document) is not document:
+            self._is_proposing = True
+            self._paxos.changes.append(Change(partial(self._apply_if_confirmed, change), self._automatic_change_done))
+        report = self._report().encode(0)
+        for node in document.current_members():
+            self._send(out, node, report)
+            self._send(out, node, query_frame(0))
 
     def _learn_offered_document(self, offer: bytes, out: Effects) -> None:
         """Learn a document from an unknown node, if the document continues this node's own.
@@ -450,6 +485,7 @@ class Membership:
 
     def _apply_document(self, document: Document, out: Effects) -> None:
         self._readiness.record_document(document, self._paxos.state.voter)
+        trace_losses(self._topology.state, document, out)
         self._topology.update(self._change_requests.with_served_modes(document))
         self._links.grow(len(document.entries))
         out.topology_changed = True
@@ -492,7 +528,8 @@ class Membership:
 
     def _propose_adoption(self, now_ms: int) -> None:
         """Propose the end of the adoption. It waits for all members, because any image may hold the newest document."""
-        change = partial(self._change_requests.finish_adoption, self._readiness.lineage(), now_ms)
+        finish = partial(self._change_requests.finish_adoption, self._readiness.lineage(), now_ms)
+        change = partial(self.loss_monitor.adopt, finish)
 
         def apply(document: Document) -> Document | None:
             return None if self._readiness.unmet_members() else self._apply_if_confirmed(change, document)

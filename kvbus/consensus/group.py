@@ -101,6 +101,8 @@ class Group:
         connected: Returns the nodes to which this node has a link.
         rank: Returns how much this node avoids a member as a leader, or 0 if it does not.
         reserved_votes: Stores the term and the vote while the commit log is full.
+        may_vote: Returns whether the replica may take part in an election.
+        check_new_leader: Is called before the replica follows another leader, and may raise ``DivergenceError``.
     """
 
     def __init__(
@@ -119,6 +121,8 @@ class Group:
         connected: Callable[[], NodeMask] = int,
         rank: Callable[[NodeIndex], int] = lambda member: 0,
         reserved_votes: ReservedVotes | None = None,
+        may_vote: Callable[[], bool] = lambda: True,
+        check_new_leader: Callable[[], None] = lambda: None,
     ) -> None:
         self.group_id = group_id
         self.log = GroupLog(log, group_id, incarnation, move_epoch, reserved_votes)
@@ -137,6 +141,7 @@ class Group:
         # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
         self._vote_delay = 0.0
         self._connected, self._rank = connected, rank
+        self._may_vote, self._check_new_leader = may_vote, check_new_leader
         self._challenge_at = now
         self._abstainers: Sequence[NodeIndex] = ()
         # It becomes -inf as soon as the group has a leader.
@@ -176,6 +181,15 @@ class Group:
 
     def stop(self, now: float, output: Output) -> None:
         """Stop participating in the group, because another node has replaced this replica."""
+        self._become_follower(now, None, output)
+
+    def skip_to_term(self, term: int, now: float, output: Output) -> None:
+        """Become a follower in a higher term, which has no leader.
+
+        Raises:
+            ReadOnly: The disk is full. Nothing was changed.
+        """
+        self.log.save_hard_state(term, 0)
         self._become_follower(now, None, output)
 
     def discard_log(self, now: float, output: Output) -> None:
@@ -366,13 +380,6 @@ class Group:
         first = self.log.first_available_index
         return any(peers >> peer & 1 and follower.next_index < first for peer, follower in progress.items())
 
-    def are_learners_needing_snapshots(self, peers: Sequence[NodeIndex]) -> bool:
-        """Return whether this replica is the leader, and each of ``peers`` is a learner that needs a snapshot."""
-        if self.leader_state is None:
-            return False
-        followers, first = [self.leader_state.progress[peer] for peer in peers], self.log.first_available_index
-        return all(follower.learner_generation and follower.next_index < first for follower in followers)
-
     def leader_active_at(self, now: float) -> float:
         """Return the last time at which this replica knew of a leader that was in contact with a majority.
 
@@ -422,7 +429,8 @@ class Group:
             # The disk is full. Treat the message as lost, with no state change and no response. A message from the
             # leader still counts as contact with the leader.
             if isinstance(message, _LEADER_MESSAGES):
-                self._record_leader_contact(peer, now, output)
+                with suppress(ReadOnly):
+                    self._record_leader_contact(peer, now, output)
 
     def _step(self, peer: NodeIndex, message: Message, now: float, output: Output) -> None:
         """Handle a message of another term, or one that belongs to an election."""
@@ -498,6 +506,7 @@ class Group:
 
     def _record_leader_contact(self, leader: NodeIndex, now: float, output: Output) -> None:
         if self.leader != leader:
+            self._check_new_leader()
             self._become_follower(now, leader, output)
             self._unanimous_until, self._vote_delay = -inf, 0.0
             output.leader_changes += 1
@@ -534,6 +543,8 @@ class Group:
         self._advance_commit_and_reads(output)
 
     def _handle_vote_request(self, peer: NodeIndex, message: RequestVote, now: float, output: Output) -> None:
+        if not self._may_vote():
+            return
         log, has_newer_term = self.log, message.term > self.log.term
         lease_seconds = self._timing.election_seconds + (0.0 if self.leader in (None, peer) else self._awaited_delay())
         is_in_lease = self.leader_state is not None or now < self._leader_contact_at + lease_seconds
@@ -580,7 +591,7 @@ class Group:
         if not self._peers:
             with suppress(ReadOnly):
                 self.log.resume_after_applied()
-        if not self.log.is_complete:
+        if not (self.log.is_complete and self._may_vote()):
             return
         self.role = Role.PRE_CANDIDATE
         self._request_pre_votes(output)
@@ -610,8 +621,8 @@ class Group:
 
     def _count_vote(self, voter: NodeIndex, is_learner: bool, now: float, output: Output) -> None:
         """Count a vote. In an election, this replica's own vote is counted only after it is durable."""
-        if not self.log.is_complete:
-            # The replica has discarded its data since it requested the votes, so it cannot serve as the leader.
+        if not (self.log.is_complete and self._may_vote()):
+            # The replica has discarded its data or learned of a loss since it requested the votes.
             self._abandon_election()
         elif self._votes.add_vote(voter, is_learner, self._abstainers):
             if self.role is Role.CANDIDATE:

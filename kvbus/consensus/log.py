@@ -103,6 +103,11 @@ class GroupLog:
         """Whether this replica has joined its group, as a voter or a learner, since the takeover ``move_epoch``."""
         return self._storage.hard_state(_TAKEOVER_MARK_FLAG | self._group_id) == HardState(1, self._move_epoch)
 
+    @property
+    def has_moved_here(self) -> bool:
+        """Whether this replica has joined its group through any takeover."""
+        return self._storage.hard_state(_TAKEOVER_MARK_FLAG | self._group_id) != HardState()
+
     def record_takeover(self) -> None:
         """Record that this replica has joined its group, so the term and vote of the replaced replica are obsolete.
 

@@ -14,6 +14,7 @@ from kvbus.cluster.change_requests import ChangeRequests
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS, ClusterClock
 from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.cluster.gossip import GOSSIP_JOB, Digest, Gossip
+from kvbus.cluster.loss_monitor import Directory, LossMonitor
 from kvbus.cluster.membership import Membership
 from kvbus.cluster.paxos import Paxos, PaxosState
 from kvbus.cluster.readiness import Readiness
@@ -26,9 +27,11 @@ from kvbus.core.keyspace import AFTER_ALL, Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
+from kvbus.core.remains import Remains
 from kvbus.core.tick import Job
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import (
+    DATA_LOSS,
     FEATURES,
     FILE_KEYSPACES,
     FRAGMENTS,
@@ -382,6 +385,9 @@ def assemble(
     def awaits_time() -> bool:
         return node.starting and clock is not None and clock.awaits_samples
 
+    def may_vote(group: int, remains: Remains) -> bool:
+        return loss_monitor.may_vote(group, remains)
+
     def take_shutdown_state(mode: str) -> bytes:
         return (shutdown_states or {}).pop(mode, b"")
 
@@ -399,6 +405,7 @@ def assemble(
         is_adopting=readiness.is_adopting,
         restored_at_ms=rollbacks.restored_at_ms,
         restored_in=identity.unchecked_incarnation,
+        may_vote=may_vote,
     )
     registry = ModeRegistry(context, keyspaces, find_mode, readiness, installed_modes())
     hello = _hello(config, topology, identity, _features(registry))
@@ -422,6 +429,15 @@ def assemble(
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)
     wait_queue = PerKeyWaitQueue(config.limits.pending_ops, metrics)
+    directory = Directory(
+        voter=paxos_state.voter,
+        is_new=not identity.joined,
+        had_met_founders=identity.has_met_founders,
+        has_gone_back=lambda: rollbacks.loss != "",
+        has_replacements=lambda: bool(handshake.former_ids),
+    )
+    is_supported = partial(feature_gate.none_lacks, DATA_LOSS, ignored=config.name)
+    loss_monitor = LossMonitor(context, registry.modes, registry.capabilities, readiness, directory, is_supported)
     membership = Membership(
         context,
         paxos=paxos,
@@ -429,6 +445,7 @@ def assemble(
         modes=registry.modes,
         change_requests=_change_requests(config, identity, context, feature_gate, registry),
         readiness=readiness,
+        loss_monitor=loss_monitor,
         is_started_by_join=bool(config.join),
     )
     node = Node(

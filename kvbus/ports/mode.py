@@ -21,6 +21,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
+from kvbus.core.remains import Remains
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.transaction import MAX_BYTES
@@ -155,6 +156,8 @@ class ModeContext:
     """
     restored_in: int = 0
     """The incarnation that started at ``restored_at_ms``. It dates the node's own writes without a clock."""
+    may_vote: Callable[[int, Remains], bool] = lambda group, remains: True
+    """Returns whether a Raft replica may take part in an election, which it may not while data could be lost."""
 
     @property
     def is_rebuilding(self) -> bool:

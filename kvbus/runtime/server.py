@@ -53,6 +53,7 @@ from kvbus.wire.handshake import Handshake
 _WARNING_EVENTS = (
     "clock_wrong",
     "damaged",
+    "data_lost",
     "job_failed",
     "not_accepted",
     "read_only",
@@ -60,6 +61,7 @@ _WARNING_EVENTS = (
     "rolled_back",
     "system_call_refused",
     "witness_log_discarded",
+    "writes_may_be_lost",
 )
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0

@@ -16,6 +16,7 @@ from kvbus.core.topology.changes import pending_moves
 from kvbus.core.topology.document import Document, Entry, Rows
 from kvbus.core.topology.features import COPYSETS
 from kvbus.core.topology.loss_report import LossReport
+from kvbus.core.topology.losses import Outcome
 from kvbus.core.topology.member import Member, MemberHealth
 from kvbus.core.topology.switch import origin_spaces
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
@@ -38,6 +39,7 @@ class Topology:
             with the same replicas can share a batch.
         dropped_spaces: The numbers that dropped keyspaces had in engine keys.
         origin_spaces: The result of :func:`kvbus.core.topology.switch.origin_spaces`.
+        lost_groups: The Raft groups that refuse requests, because their data is lost.
         raft_group_of: The Raft group of each partition.
         raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
             precede all others.
@@ -146,6 +148,7 @@ class Topology:
         self.members = tuple(entry.member for entry in state.entries)
         self.replicas = state.replicas
         self.dropped_spaces = frozenset(each.space for each in state.dropped)
+        self.lost_groups = frozenset(state.losses.groups_with(Outcome.LOST))
         self.origin_spaces = origin_spaces(state)
         self.owners = state.owners
         self.member_mask: NodeMask = mask_of(state.current_members())

@@ -22,6 +22,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Locator
 from kvbus.core.pacing import WorkKind
 from kvbus.core.quorum import mask_of
+from kvbus.core.remains import Remains
 from kvbus.core.request import RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex, NodeMask
@@ -166,6 +167,7 @@ class CpMode(Mode):
         elif tick.topology_changed:
             for group_id in replicas.rebalancer.apply_topology(now, replicas.output):
                 self._dispatcher.replica_moved(group_id, now, out)
+            self._dispatcher.abort_before_losses(now, out)
         replicas.process_tick(tick, out)
         if tick.links or tick.topology_changed or tick.append_failed:
             self._handle_disruptions(tick, out)
@@ -226,6 +228,10 @@ class CpMode(Mode):
                 states[group_id] = ReplicaState(has_data, log.term, log.last_term, log.last_index, caught_up)
         return states
 
+    def remains(self) -> Mapping[int, Remains]:
+        """See :class:`kvbus.core.remains.ReportsRemains`."""
+        return self._replicas.loss_guard.remains()
+
     def open(self, keyspace: Keyspace) -> None:
         """Start serving another keyspace. Its data is stored in the existing Raft groups."""
         if keyspace.name not in self._keyspaces:
@@ -268,7 +274,8 @@ class CpMode(Mode):
         self._catching_up = [
             group for group in self._catching_up if not group.has_caught_up and self.groups.get(group.group_id) is group
         ]
-        return DataState.CATCHING_UP if self._catching_up else DataState.CURRENT
+        is_behind = any(group.group_id not in self._context.topology.lost_groups for group in self._catching_up)
+        return DataState.CATCHING_UP if is_behind else DataState.CURRENT
 
     def forget_ids(self, now: float) -> bool:
         """Begin to remove the idempotency ids of the led groups, and return whether any local replica still has one."""

@@ -40,6 +40,7 @@ from kvbus_modes.cp.raft.full_disks import FullDisks
 from kvbus_modes.cp.raft.group_store import GroupStore
 from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
+from kvbus_modes.cp.raft.loss_guard import LossGuard
 from kvbus_modes.cp.raft.outbox import Outbox
 from kvbus_modes.cp.raft.receipts import ReceiptCollector, ReceiptKeys
 from kvbus_modes.cp.raft.snapshots import Snapshots
@@ -84,6 +85,7 @@ class Replicas:
         self._context = context
         self.groups: dict[int, Group] = {}
         self.full_disks = FullDisks(context)
+        self.loss_guard = LossGuard(context, self.groups)
         self.leader_transfer = LeaderTransfer(context, self.groups)
 
         self.receipt_keys = ReceiptKeys(
@@ -122,8 +124,6 @@ class Replicas:
         self._scans_at = self._expiry_at = 0.0
         self.wall_ms = 0
         self._has_abstainers = False
-        # The groups whose logs an adoption permits this witness to discard. The consent ends when an owner leads.
-        self._adopted_groups: dict[int, None] = {}
         self._forks = ForkDetector(context, self.groups)
         self.corrupt_replicas = CorruptReplicas(context, self.groups, self.store.key_prefixes, self.leader_transfer)
         self._expiry_collector = ExpiryCollector(
@@ -143,8 +143,6 @@ class Replicas:
             self.rebalancer.create_voters(self._context.unused_in_epoch)
             may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
-        if self._context.is_adopting():
-            self._adopted_groups = dict.fromkeys(self.groups)
         if may_have_lost_votes:
             self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
 
@@ -164,6 +162,8 @@ class Replicas:
             connected=self._links.reachable,
             rank=self._rank_as_leader,
             reserved_votes=self._context.reserved_votes,
+            may_vote=partial(self.loss_guard.may_vote, group_id),
+            check_new_leader=partial(self.loss_guard.check_new_leader, group_id),
         )
         if self.engine.applied_lsn > self.engine.durable_lsn:
             # The state that the replica has just loaded may not be durable, so its votes and acknowledgements wait.
@@ -248,6 +248,7 @@ class Replicas:
     def _poll(self, now: float, out: Effects) -> None:
         """Run the timers of all groups, and the periodic work on their logs and leaderships."""
         self._polled_at = now
+        self.loss_guard.poll(now, self.output, out)
         durable, due_at = self.engine.durable_lsn, inf
         for group_id, group in self.groups.items():
             group.log.persisted(self._durable_lsn)
@@ -261,8 +262,6 @@ class Replicas:
         if self._archive is not None:
             self._archive.enforce_limits(self.store.key_ranges)
         self.leader_transfer.review(now, self.output)
-        if self.leader_transfer.is_witness:
-            self._discard_unusable_logs(now, out)
         self.full_disks.expire_refusals(now)
         self.full_disks.trim_for_stuck_followers(self.groups, now)
         self.snapshots.send((), now, out)
@@ -270,26 +269,6 @@ class Replicas:
         if self._background_at == inf:
             self._run_background_work(now, out)
         self._schedule_poll(now, due_at)
-
-    def _discard_unusable_logs(self, now: float, out: Effects) -> None:
-        """Discard each log of this witness that no owner can continue from, so that an owner can be elected.
-
-        If the witness was restored from a later image than the owners, it may have trimmed the entries that they lack.
-        It then wins every election, but has no data for a snapshot. Once every owner has reported that it has lost
-        state and needs a snapshot, no member has those entries. Without an adoption, the witness keeps its log, because
-        the owners' volumes may return.
-        """
-        for group_id, group in self.groups.items():
-            if group.leader in self._topology.raft_owners[group_id]:
-                self._adopted_groups.pop(group_id, None)
-            elif group_id in self._adopted_groups and group.are_learners_needing_snapshots(
-                self._topology.raft_owners[group_id]
-            ):
-                # On a full disk, the witness is elected again and retries.
-                with suppress(ReadOnly):
-                    group.discard_log(now, self.output)
-                    self.mark_unsynced(group_id)
-                    out.trace("witness_log_discarded", group=group_id)
 
     @property
     def confirmed_ms(self) -> int:
@@ -541,8 +520,9 @@ class Replicas:
         return group is not None and group.log.is_voter
 
     def learner_count(self) -> int:
-        """Return the number of groups in which this node has lost votes or data."""
-        return sum(not self.is_voter(group_id) for group_id in self.groups) + self.rebalancer.incomplete_takeovers()
+        """Return the number of groups in which this node has lost votes or data. Nothing can repair a lost group."""
+        repairable = filterfalse(self._topology.lost_groups.__contains__, self.groups)
+        return sum(not self.is_voter(group_id) for group_id in repairable) + self.rebalancer.incomplete_takeovers()
 
     def _remove_expired(self, now: float) -> float:
         """Propose the removal of some expired records and obsolete receipts, and return when to continue."""

@@ -90,6 +90,8 @@ class Dispatcher:
         self._confirmed_scans: deque[tuple[PendingRequest, int]] = deque()
         # The last known leader of each group to which this node has forwarded requests.
         self._leader_hints: dict[int, int] = {}
+        # The epoch of the last topology whose losses have been applied to the requests.
+        self._losses_epoch = topology.epoch
 
     def begin(
         self,
@@ -324,6 +326,16 @@ class Dispatcher:
                 request.results = None
                 self._dispatch(request, now, out)
 
+    def abort_before_losses(self, now: float, out: Effects) -> None:
+        """Fail the requests for each group whose loss the new topology has decided.
+
+        Their conditions were converted with the earlier ``rev_base``, so they could match the group's new entries.
+        """
+        losses, since, self._losses_epoch = self._topology.state.losses.groups, self._losses_epoch, self._topology.epoch
+        for request in list(self.in_flight.values()):
+            if (loss := losses.get(request.group_request.group)) is not None and loss.epoch > since:
+                self._abort(request, "a majority of the replicas has lost its data", now, out)
+
     def append_failed(self) -> None:
         """Forget the entries that a full disk may have removed from the logs."""
         for group_id in self._replicas.groups:
@@ -410,7 +422,9 @@ class Dispatcher:
         request.phase, request.retry_at = Phase.WAITING, now + _RETRY_SECONDS
         group_id = request.group_request.group
         group = self._replicas.data_replica(group_id)
-        if group is None:
+        if group_id in self._topology.lost_groups:
+            self._fail(request, self._data_lost(group_id), now, out)
+        elif group is None:
             if not request.is_from_peer:
                 self._forward_to_member(request, now, out)
             elif request.may_forward and self._topology.witnesses >> self._me & 1 and group_id in self._replicas.groups:
@@ -629,7 +643,16 @@ class Dispatcher:
             self._fail(request, _unknown_outcome(cause, reason), now, out)
             return
         error = NoQuorum(f"{reason}; the request was not applied", details={"required": needed, "alive": alive})
-        self._fail(request, error, now, out)
+        self._fail(request, self._data_lost(group_id) if group_id in self._topology.lost_groups else error, now, out)
+
+    def _data_lost(self, group_id: int) -> NoQuorum:
+        topology = self._topology
+        voters, lost = topology.raft_voters[group_id], mask_of(list(topology.state.losses.groups[group_id].directories))
+        return NoQuorum(
+            f"the key's data is lost, because {', '.join(topology.names(lost))} started without it; the request was "
+            "not applied; mount their volumes again, or see kvbus check",
+            details={"required": len(voters) // 2 + 1, "alive": len(voters) - lost.bit_count(), "cause": "data_lost"},
+        )
 
     def _fail(self, request: PendingRequest, error: ClientError, now: float, out: Effects) -> None:
         self._complete(request, [error] * result_count(request.group_request), 0, now, out)

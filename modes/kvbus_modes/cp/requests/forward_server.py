@@ -42,8 +42,10 @@ class ForwardServer:
         group_request, may_relay = read_forward(payload)
         if not self._forward_deduplicator.accept(peer, head.batch):
             return
-        if group_request.group not in self._replicas.groups:
-            # The replica has moved, and the sender will soon learn the new topology.
+        if group_request.group not in self._replicas.groups or (
+            head.epoch != self._context.topology.epoch and self._predates_loss(group_request.group, head)
+        ):
+            # The sender will soon learn the topology in which the replica has moved or the revisions were raised.
             self._respond(peer, head, NotLeader(None, False), 0, now, out)
             return
         respond = partial(self._respond, peer, head)
@@ -52,6 +54,10 @@ class ForwardServer:
             respond([error] * result_count(group_request), 0, now, out)
             return
         self._dispatcher.begin(group_request, respond, now, out, from_peer=True, may_forward=may_relay)
+
+    def _predates_loss(self, group_id: int, head: Head) -> bool:
+        loss = self._context.topology.state.losses.groups.get(group_id)
+        return loss is not None and head.epoch < loss.epoch
 
     def _respond(
         self,

@@ -88,6 +88,8 @@ class Router:
         group = self._replicas.data_replica(group_request.group)
         if group is None or not self._replicas.is_voter(group_request.group):
             return None
+        if group_request.group in self._context.topology.lost_groups:
+            return None
         self._dispatcher.apply(group, now, out)
         results, _ = read_from_engine(self._context.engine, group_request, self._replicas.wall_ms)
         if isinstance(results[0], Corrupt):

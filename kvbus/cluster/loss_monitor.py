@@ -1,0 +1,282 @@
+"""Gathers the evidence of lost data from the members, and applies the rules of :mod:`.loss_rules` to it.
+
+Only a node that has lost data sends anything. It exchanges reports with all members until its loss is repaired or
+decided, so the node that receives an operator's consent knows the directories that the consent is meant for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+from kvbus.cluster import loss_rules
+from kvbus.cluster.loss_rules import DirectoryReport, GroupEvidence
+from kvbus.cluster.readiness import Readiness
+from kvbus.core.capabilities import Capabilities
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.remains import Remains, ReportsRemains
+from kvbus.core.tick import Effects
+from kvbus.core.topology.document import FIRST_EPOCH, Document
+from kvbus.core.topology.losses import Losses, Outcome
+from kvbus.core.types import NodeIndex
+from kvbus.errors import BadRequest
+from kvbus.ports.mode import Mode, ModeContext
+
+_POLL_SECONDS = 0.5
+_UNCONFIRMED_SECONDS = 5.0
+"""How long an emptied node waits to hear whether an owner with a new directory has been emptied too."""
+
+
+class Directory(NamedTuple):
+    """What a node knows about its own data directory.
+
+    Attributes:
+        voter: The directory's voter id.
+        is_new: No member had accepted the directory when the process started.
+        had_met_founders: The directory had met all founding members when the process started.
+        has_gone_back: Returns whether the directory is known to lack writes that it once had.
+        has_replacements: Returns whether the directory of any member has ever been replaced.
+    """
+
+    voter: str
+    is_new: bool
+    had_met_founders: bool
+    has_gone_back: Callable[[], bool]
+    has_replacements: Callable[[], bool]
+
+
+class LossMonitor:
+    """Decides whether this node's replicas may vote, and derives the documents that record a loss.
+
+    ``is_supported`` returns False while a member runs a version that could not read such a document.
+    """
+
+    def __init__(
+        self,
+        context: ModeContext,
+        modes: Mapping[str, Mode],
+        capabilities: Mapping[str, Capabilities],
+        readiness: Readiness,
+        directory: Directory,
+        is_supported: Callable[[], bool],
+    ) -> None:
+        self._me, self._topology, self._links = context.me, context.topology, context.links
+        self._keyspaces, self._is_copy = context.keyspaces, context.is_copy
+        self._modes, self._capabilities = modes, capabilities
+        self._readiness, self._directory, self._is_supported = readiness, directory, is_supported
+        # The latest report of each connected peer, with the epoch of its topology.
+        self._reports: dict[NodeIndex, tuple[int, DirectoryReport]] = {}
+        # The time of the next exchange of reports. It is infinite while this node needs none.
+        self.poll_at = inf
+        # The time at which the current series of exchanges began, and the time of its latest exchange.
+        self._began_at = self._polled_at = 0.0
+
+    # ── reports ──
+
+    def report(self) -> DirectoryReport:
+        """Return this node's report."""
+        directory, has_lost = self._directory, self._has_lost()
+        is_emptied = has_lost and not (self._is_copy or directory.has_gone_back())
+        groups = {
+            group: self._with_known_loss(group, remains)
+            for mode in self._modes.values()
+            if isinstance(mode, ReportsRemains)
+            for group, remains in mode.remains().items()
+        }
+        return DirectoryReport(directory.voter, has_lost, is_emptied, self._is_unconfirmed(), groups)
+
+    def record_report(self, peer: NodeIndex, epoch: int, report: DirectoryReport) -> None:
+        """Record a report that a peer has made under the topology ``epoch``."""
+        self._reports[peer] = epoch, report
+
+    def forget(self, peer: NodeIndex) -> None:
+        """Discard the report of a peer whose link has changed, since it may have restarted with other data."""
+        self._reports.pop(peer, None)
+
+    def poll(self, now: float) -> bool:
+        """Return whether this node must exchange reports with the members now."""
+        if not self._needs_reports():
+            self.poll_at = inf
+            return False
+        if self.poll_at == inf:
+            # The reports of an earlier series may be arbitrarily old.
+            self._reports.clear()
+            self._began_at = now
+        self._polled_at, self.poll_at = now, now + _POLL_SECONDS
+        return True
+
+    def _needs_reports(self) -> bool:
+        report, losses = self.report(), self._topology.state.losses
+        has_waiting_replica = any(
+            remains.has_lost or self._is_lost(group) or (remains.is_learner and losses.consents)
+            for group, remains in report.groups.items()
+        )
+        has_lost_partitions = self._me in losses.emptied or (report.is_emptied and self._has_leaderless_keyspaces())
+        is_needed = has_waiting_replica or has_lost_partitions or self._readiness.is_adopting()
+        return is_needed and self._is_supported()
+
+    def _has_lost(self) -> bool:
+        # A node of a new cluster is also told to rebuild if it crashes before it has stored its admission.
+        directory = self._directory
+        return self._readiness.is_rebuilding and (directory.has_gone_back() or directory.has_replacements())
+
+    def _is_unconfirmed(self) -> bool:
+        directory = self._directory
+        may_be_new = directory.is_new or (self._topology.epoch == FIRST_EPOCH and not directory.had_met_founders)
+        return may_be_new and self._readiness.unmet_members() != 0
+
+    def _with_known_loss(self, group: int, remains: Remains) -> Remains:
+        """Add what only the node knows. The rebuild of its directory may have ended while the group was lost."""
+        has_lost = remains.has_lost or self._has_lost() or self._is_lost(group) or self._is_decided(group)
+        return remains._replace(has_lost=remains.is_learner and has_lost)
+
+    def _is_lost(self, group: int) -> bool:
+        return group in self._topology.lost_groups
+
+    def _is_decided(self, group: int) -> bool:
+        """Return whether the group's latest loss includes this data directory."""
+        loss = self._topology.state.losses.groups.get(group)
+        return loss is not None and loss.directories.get(self._me) == self._directory.voter
+
+    def _current_reports(self, own: DirectoryReport) -> dict[NodeIndex, DirectoryReport]:
+        """Return the reports that were made under this node's topology."""
+        reports = {peer: report for peer, (epoch, report) in self._reports.items() if epoch == self._topology.epoch}
+        return reports | {self._me: own}
+
+    def _evidence(self, group: int, reports: loss_rules.Reports) -> GroupEvidence:
+        members = self._topology.raft_voters[group]
+        replicas = {node: reports[node] for node in members if node in reports and group in reports[node].groups}
+        return GroupEvidence(group, self._topology.state.losses, replicas, len(members))
+
+    def _has_leaderless_keyspaces(self) -> bool:
+        return any(not self._capabilities[each.mode].uses_raft_groups for each in self._keyspaces.values())
+
+    # ── this node's replicas ──
+
+    def may_vote(self, group: int, remains: Remains) -> bool:
+        """Return whether a replica may take part in an election."""
+        if self._is_lost(group):
+            return False
+        if not remains.is_learner or self._is_decided(group) or not self._is_supported():
+            return True
+        remains = self._with_known_loss(group, remains)
+        if not remains.has_lost:
+            # Emptied nodes that meet only each other could otherwise found the group a second time.
+            return remains.last_index > 0 or not self._is_unconfirmed()
+        if self.poll_at == inf:
+            return False
+        own = DirectoryReport(self._directory.voter, self._has_lost(), False, False, {group: remains})
+        return self._evidence(group, self._current_reports(own)).keeps_committed_entries()
+
+    def may_end_rebuild(self) -> bool:
+        """Return whether every partition that this node has lost has an intact owner, or is recorded as lost."""
+        if not (self._has_leaderless_keyspaces() and self._is_supported() and (own := self.report()).is_emptied):
+            return True
+        has_waited = self._polled_at >= self._began_at + _UNCONFIRMED_SECONDS
+        reports = {
+            peer: report._replace(is_unconfirmed=False) if has_waited else report
+            for peer, (_, report) in self._reports.items()
+        }
+        document, reports[self._me] = self._topology.state, own
+        return all(
+            loss_rules.is_accounted_for(document, partition, self._me, reports, self._links.diverged_peers)
+            for partition, owners in enumerate(document.owners)
+            if self._me in owners
+        )
+
+    # ── documents ──
+
+    def record_losses(self, now_ms: int, document: Document) -> Document:
+        """Return the next document if the reports show a new loss or the end of one, and otherwise ``document``."""
+        if document.epoch != self._topology.epoch or self._readiness.is_adopting():
+            return document
+        reports, losses = self._current_reports(self.report()), document.losses
+        if self._has_leaderless_keyspaces() or losses.partitions:
+            losses = loss_rules.with_emptied_partitions(document, reports)
+        raft_keyspaces = [each for each in self._keyspaces.values() if self._capabilities[each.mode].uses_rev_base]
+        witnesses = [node for node in document.current_members() if document.entries[node].member.witness]
+        raised: list[Keyspace] = []
+        for evidence in self._complete_evidence(reports):
+            if loss := evidence.decide(document.epoch + 1, witnesses, has_keyspaces=bool(raft_keyspaces)):
+                is_new = not self._is_lost(evidence.group)
+                groups, epoch = {**losses.groups, evidence.group: loss}, loss.epoch if is_new else losses.epoch
+                losses = replace(losses, groups=groups, epoch=epoch)
+                if loss.outcome is not Outcome.LOST and not evidence.is_restored():
+                    raised = raft_keyspaces
+        return document if losses == document.losses else loss_rules.record(document, losses, raised, now_ms)
+
+    def _complete_evidence(self, reports: loss_rules.Reports) -> Iterable[GroupEvidence]:
+        """Yield the evidence of each group in which a majority has reported, and every other member abstains."""
+        for group in dict.fromkeys(group for report in reports.values() for group in report.groups):
+            evidence = self._evidence(group, reports)
+            silent = [node for node in self._topology.raft_voters[group] if node not in evidence.reports]
+            if 2 * len(silent) < evidence.size and all(self._links.diverged_peers >> node & 1 for node in silent):
+                yield evidence
+
+    def accept(self, seen_epoch: int | None, document: Document) -> Document:
+        """Return the next document with an operator's consent to all recorded losses.
+
+        Raises:
+            BadRequest: A loss has been found since the epoch that the operator has seen.
+        """
+        losses = document.losses
+        if seen_epoch is not None and losses.epoch > seen_epoch:
+            raise BadRequest("the cluster has found a further loss meanwhile; run kvbus accept-loss again to see it")
+        partitions = {*losses.partitions, *losses.groups_with(Outcome.LOST), *losses.groups_with(Outcome.INCOMPLETE)}
+        if not partitions:
+            return document
+        return loss_rules.with_consent(document.next(), partitions, [*self._lost_ids(), *_recorded_ids(losses)])
+
+    def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
+        """Apply a removal with ``--force``, which is a consent to the losses of the removed members' partitions."""
+        after = remove(document)
+        if after is document or not self._is_supported():
+            return after
+        partitions = [
+            partition
+            for partition in range(len(document.owners))
+            if any(after.entries[node].is_gone for node in loss_rules.holders(document, partition))
+        ]
+        return loss_rules.with_consent(after, partitions, self._lost_ids())
+
+    def adopt(self, finish: Callable[[Document], Document], document: Document) -> Document | None:
+        """Complete an adoption, which is a consent to whatever its directories lack. Return None to await reports."""
+        after = finish(document)
+        if after is document or not self._is_supported():
+            return after
+        if any(node != self._me and node not in self._reports for node in document.current_members()):
+            return None
+        voter_ids = [self._directory.voter, *(report.voter for _, report in self._reports.values())]
+        return loss_rules.with_consent(after, range(len(document.owners)), voter_ids, is_adoption=True)
+
+    def _lost_ids(self) -> list[str]:
+        reports = [self.report(), *(report for _, report in self._reports.values())]
+        return [report.voter for report in reports if report.has_lost]
+
+
+def _recorded_ids(losses: Losses) -> list[str]:
+    lost = [losses.groups[group].directories for group in losses.groups_with(Outcome.LOST)]
+    return list(dict.fromkeys(voter for directories in (losses.emptied, *lost) for voter in directories.values()))
+
+
+def trace_losses(before: Document, after: Document, out: Effects) -> None:
+    """Log the losses that ``after`` adds or ends."""
+
+    def lost(losses: Losses) -> tuple[list[int], list[int]]:
+        return losses.groups_with(Outcome.LOST), sorted(losses.partitions)
+
+    def names(nodes: Iterable[NodeIndex]) -> list[str]:
+        return sorted({after.entries[node].member.name for node in nodes})
+
+    old, new = before.losses, after.losses
+    groups, partitions = lost(new)
+    if not ({*groups} <= {*lost(old)[0]} and new.partitions <= old.partitions):
+        nodes = [*new.emptied, *(node for group in groups for node in new.groups[group].directories)]
+        out.trace("data_lost", groups=groups, partitions=len(partitions), members=names(nodes))
+    elif any(lost(old)) and not (groups or partitions):
+        out.trace("data_loss_ended")
+    if incomplete := [group for group in new.groups_with(Outcome.INCOMPLETE) if new.groups[group].epoch > before.epoch]:
+        nodes = [node for group in incomplete for node in new.groups[group].directories]
+        out.trace("writes_may_be_lost", groups=incomplete, members=names(nodes))

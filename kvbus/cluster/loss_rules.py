@@ -1,0 +1,249 @@
+"""The rules that decide what becomes of a partition when more replicas are lost than its quorums tolerate.
+
+All members of a Raft group are a quorum even if they have lost their state (see :mod:`kvbus.consensus.quorum`). Without
+further rules, a group whose disks were emptied would therefore start again as if it were new. A replica that may have
+lost entries withholds its vote instead, until one of the first three rows applies:
+
+=====================================================  ==============================================================
+what is left of the group                              what happens
+=====================================================  ==============================================================
+Every majority includes an intact replica.             The group elects a leader as usual.
+An owner has data, but a majority has lost its state.  The topology records ``INCOMPLETE`` and raises the revisions.
+An operator has consented to the loss.                 The topology records ``ACCEPTED`` and raises the revisions.
+No owner can get the newest entry that is known.       The topology records ``LOST``, and the group refuses requests.
+=====================================================  ==============================================================
+
+The first volume that returns to a lost group may be one that was behind. The group therefore waits for a majority of
+its volumes, which together hold every committed entry.
+
+A partition without a Raft group keeps serving when all its owners are emptied, so its loss is only recorded.
+
+Source: PEER_PROTOCOL.md, "Lost data".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from kvbus.core.backup.revisions import next_rev_base
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.quorum import mask_of
+from kvbus.core.remains import Remains
+from kvbus.core.topology.changes import set_keyspace
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.features import DATA_LOSS
+from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
+from kvbus.core.types import Epoch, NodeIndex, NodeMask
+
+_TERM_GAP = 1 << 24
+"""The assumed maximum number of elections that only the lost replicas know of."""
+_MAX_CONSENTS = 8
+"""A consent is used within seconds unless a member is down, so the document keeps only the latest ones."""
+
+
+class DirectoryReport(NamedTuple):
+    """A member's report on what its data directory has lost.
+
+    Attributes:
+        voter: The directory's voter id.
+        has_lost: The directory is known to be emptied or restored, and has not been rebuilt yet.
+        is_emptied: The directory has lost its data, and began without any.
+        is_unconfirmed: The directory may be new, and a member that it has not met could know of an earlier one.
+        groups: The member's replica of each Raft group that no owner leads.
+    """
+
+    voter: str
+    has_lost: bool
+    is_emptied: bool
+    is_unconfirmed: bool
+    groups: Mapping[int, Remains]
+
+
+Reports = Mapping[NodeIndex, DirectoryReport]
+
+
+@dataclass(frozen=True, slots=True)
+class GroupEvidence:
+    """The reports of one Raft group's members, and the earlier decisions about the group.
+
+    Attributes:
+        reports: The reports of the members whose replica has no leader.
+        size: The number of members, whether they have reported or not.
+    """
+
+    group: int
+    losses: Losses
+    reports: Reports
+    size: int
+
+    @property
+    def _replicas(self) -> list[Remains]:
+        return [report.groups[self.group] for report in self.reports.values()]
+
+    def keeps_committed_entries(self) -> bool:
+        """Return whether the group may elect a leader without a decision, because it has lost no committed entry."""
+        replicas, consent = self._replicas, self._consent()
+        # A new group commits nothing before all members have an entry.
+        is_empty = len(replicas) == self.size and not any(each.last_index for each in replicas)
+        if is_empty and any(each.is_learner and not each.has_lost for each in replicas):
+            return True
+        # A force-removal can shrink the group, so its present size says nothing about the earlier majorities.
+        if consent is not None and not consent.is_adoption and any(each.has_lost for each in self.reports.values()):
+            return False
+        return 2 * sum(not each.has_lost for each in replicas) >= self.size
+
+    def decide(self, epoch: int, witnesses: Collection[NodeIndex], *, has_keyspaces: bool) -> GroupLoss | None:
+        """Return the loss to record in ``epoch``, or None. All members that do not abstain must have reported."""
+        previous = self.losses.groups.get(self.group)
+        kept = self._newest_usable_position(witnesses)
+        outcome = self._outcome(previous, kept, witnesses)
+        if outcome in (Outcome.LOST, Outcome.INCOMPLETE) and (self._consent() is not None or not has_keyspaces):
+            outcome = Outcome.ACCEPTED
+        if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
+            return None
+        term = max(0 if previous is None else previous.term, *(each.term for each in self._replicas))
+        return GroupLoss(outcome, epoch, self._lost_directories(), term + _TERM_GAP, kept)
+
+    def is_restored(self) -> bool:
+        """Return whether the loss is part of an adoption, which has already raised the revisions."""
+        consent = self._consent()
+        return consent is not None and consent.is_adoption
+
+    def _outcome(
+        self, previous: GroupLoss | None, kept: tuple[int, int], witnesses: Collection[NodeIndex]
+    ) -> Outcome | None:
+        """Return the outcome that applies without an operator's consent, or None if nothing has to be decided."""
+        newest, has_data = max(each.position for each in self._replicas), any(each.has_data for each in self._replicas)
+        if previous is not None and previous.outcome is Outcome.LOST:
+            is_back = has_data and kept == newest and self._has_majority_of_volumes(previous, witnesses)
+            return Outcome.RETURNED if is_back else Outcome.LOST
+        is_decided = previous is not None and self._lost_directories().items() <= previous.directories.items()
+        if previous is not None and is_decided and newest[0] < previous.term:
+            # The group has yet to act on the previous decision.
+            return None
+        if kept < newest:
+            return Outcome.LOST
+        if is_decided or self.keeps_committed_entries():
+            return None
+        return Outcome.INCOMPLETE if has_data else Outcome.LOST
+
+    def _newest_usable_position(self, witnesses: Collection[NodeIndex]) -> tuple[int, int]:
+        """Return the newest entry that an owner has, or that it can get from the log of a witness."""
+        replicas = {node: report.groups[self.group] for node, report in self.reports.items()}
+        with_data = [each for each in replicas.values() if each.has_data]
+        next_index = 1 + max((each.last_index for each in with_data), default=0)
+        suppliers = [each for node, each in replicas.items() if node in witnesses and each.first_index <= next_index]
+        return max((each.position for each in with_data + suppliers), default=(0, 0))
+
+    def _has_majority_of_volumes(self, loss: GroupLoss, witnesses: Collection[NodeIndex]) -> bool:
+        """Return whether a majority has its log, in a directory that was not already outdated at the ``loss``."""
+        replicas = {
+            node: report.groups[self.group]
+            for node, report in self.reports.items()
+            if loss.directories.get(node) != report.voter
+        }
+        count = sum(each.last_index > 0 if node in witnesses else each.has_data for node, each in replicas.items())
+        return 2 * count > self.size
+
+    def _lost_directories(self) -> dict[NodeIndex, str]:
+        return {node: report.voter for node, report in self.reports.items() if report.groups[self.group].has_lost}
+
+    def _consent(self) -> Consent | None:
+        previous = self.losses.groups.get(self.group)
+        lost_in = previous.epoch if previous is not None and previous.outcome is Outcome.LOST else 0
+        return _find_consent(self.losses, self.group, self.reports.values(), after_epoch=lost_in)
+
+
+def _find_consent(
+    losses: Losses, partition: int, reports: Iterable[DirectoryReport], after_epoch: int = 0
+) -> Consent | None:
+    """Return the latest consent that covers ``partition`` and every directory in ``reports`` that has lost data."""
+    voter_ids = {report.voter for report in reports if report.has_lost}
+    for consent in reversed(losses.consents):
+        if consent.epoch > after_epoch and partition in consent.partitions and voter_ids.issubset(consent.voter_ids):
+            return consent
+    return None
+
+
+def holders(document: Document, partition: int) -> list[NodeIndex]:
+    """Return the members that should have a partition's data: its owners, and the source of its move."""
+    move = document.moves.get(partition)
+    nodes = [*document.owners[partition], *([] if move is None or move.source is None else [move.source])]
+    return [node for node in nodes if not document.entries[node].is_gone]
+
+
+def is_accounted_for(document: Document, partition: int, node: NodeIndex, reports: Reports, diverged: NodeMask) -> bool:
+    """Return whether the emptied ``node`` may forget its loss of a partition without a Raft group.
+
+    Its directory is no longer known as emptied once it has been rebuilt, even if it was rebuilt from other empty ones.
+    The ``diverged`` members send no reports, but they have their data.
+    """
+    losses = document.losses
+    if partition in losses.partitions:
+        return losses.emptied.get(node) == reports[node].voter
+    nodes = holders(document, partition)
+    if mask_of(nodes) & diverged:
+        return True
+    known = [reports[each] for each in nodes if each in reports]
+    has_intact_holder = any(not (each.is_emptied or each.is_unconfirmed) for each in known)
+    return has_intact_holder or _find_consent(losses, partition, known) is not None
+
+
+def with_emptied_partitions(document: Document, reports: Reports) -> Losses:
+    """Return the losses with the partitions whose holders are all emptied, and without those whose volumes are back."""
+    losses = document.losses
+
+    def is_emptied(partition: int) -> bool:
+        nodes = holders(document, partition)
+        are_emptied = bool(nodes) and all(node in reports and reports[node].is_emptied for node in nodes)
+        return are_emptied and _find_consent(losses, partition, [reports[node] for node in nodes]) is None
+
+    def is_back(node: NodeIndex) -> bool:
+        report = reports.get(node)
+        return report is not None and not report.has_lost and losses.emptied.get(node, report.voter) != report.voter
+
+    remaining = {each for each in losses.partitions if not all(map(is_back, holders(document, each)))}
+    found = {each for each in range(len(document.owners)) if each not in losses.partitions and is_emptied(each)}
+    nodes = {node for partition in remaining | found for node in holders(document, partition)}
+    emptied = {node: voter for node, voter in losses.emptied.items() if node in nodes}
+    emptied |= {node: report.voter for node, report in reports.items() if node in nodes and report.is_emptied}
+    epoch = document.epoch + 1 if found else losses.epoch
+    return replace(losses, partitions=frozenset(remaining | found), emptied=emptied, epoch=epoch)
+
+
+def record(document: Document, losses: Losses, raised: Iterable[Keyspace], now_ms: int) -> Document:
+    """Return the next document with ``losses``, and with revisions above all earlier ones in the keyspaces ``raised``.
+
+    Raising the revisions cancels a switch of modes, whose copy has the earlier ones.
+    """
+    after = document
+    for keyspace in raised:
+        rev_base = next_rev_base(keyspace.rev_base, now_ms, now_ms)
+        after = set_keyspace(after.without_switch(), replace(keyspace, rev_base=rev_base))
+    return _with_losses(replace(after, epoch=Epoch(document.epoch + 1)), losses)
+
+
+def with_consent(
+    document: Document, partitions: Iterable[int], voter_ids: Iterable[str], *, is_adoption: bool = False
+) -> Document:
+    """Return ``document`` with a consent to the losses of ``partitions``. The epoch is unchanged."""
+    losses, consent = document.losses, Consent(document.epoch, frozenset(partitions), tuple(voter_ids), is_adoption)
+    remaining = losses.partitions - consent.partitions
+    nodes = {node for partition in remaining for node in holders(document, partition)}
+    groups = {
+        group: loss._replace(outcome=Outcome.ACCEPTED)
+        if loss.outcome is Outcome.INCOMPLETE and group in consent.partitions
+        else loss
+        for group, loss in losses.groups.items()
+    }
+    emptied = {node: voter for node, voter in losses.emptied.items() if node in nodes}
+    consents = (*losses.consents, consent)[-_MAX_CONSENTS:]
+    return _with_losses(
+        document, replace(losses, groups=groups, partitions=remaining, emptied=emptied, consents=consents)
+    )
+
+
+def _with_losses(document: Document, losses: Losses) -> Document:
+    return replace(document, losses=losses, features=tuple(sorted({*document.features, DATA_LOSS})))
