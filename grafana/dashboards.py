@@ -132,6 +132,12 @@ def load() -> Dashboard:
             stacked=True,
         ),
         graph(
+            "Quota usage by keyspace",
+            "Size on the fullest node, as a share of the quota. Above 100%, the keyspace refuses new data.",
+            {"{{keyspace}}": "max by (keyspace) (kvbus_keyspace_stored_bytes / kvbus_keyspace_quota_bytes)"},
+            unit="percentunit",
+        ),
+        graph(
             "Background CPU by kind",
             "Share of one CPU that the event loop spends on background work, averaged over the nodes.",
             {"{{kind}}": "avg by (kind) (rate(kvbus_background_cpu_seconds_total[rate]))"},

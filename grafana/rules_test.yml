@@ -263,6 +263,32 @@ tests:
           - { labels: '{alertname="KvbusDiskFilling", instance="n3"}', value: 1 }
           - { labels: '{alertname="KvbusReadOnly", instance="n4"}', value: 1 }
 
+  - name: one keyspace nears its quota on one node, one has room, and one has no quota
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="c"}', values: "1x10" }
+      - { series: 'kvbus_build_info{job="kv", instance="n2", cluster="c"}', values: "1x10" }
+      - { series: 'kvbus_keyspace_stored_bytes{job="kv", instance="n1", keyspace="logs"}', values: "90x10" }
+      - { series: 'kvbus_keyspace_quota_bytes{job="kv", instance="n1", keyspace="logs"}', values: "100x10" }
+      - { series: 'kvbus_keyspace_stored_bytes{job="kv", instance="n2", keyspace="logs"}', values: "10x10" }
+      - { series: 'kvbus_keyspace_quota_bytes{job="kv", instance="n2", keyspace="logs"}', values: "100x10" }
+      - { series: 'kvbus_keyspace_stored_bytes{job="kv", instance="n1", keyspace="shop"}', values: "70x10" }
+      - { series: 'kvbus_keyspace_quota_bytes{job="kv", instance="n1", keyspace="shop"}', values: "100x10" }
+      - { series: 'kvbus_keyspace_stored_bytes{job="kv", instance="n1", keyspace="default"}', values: "900x10" }
+    promql_expr_test:
+      - { eval_time: 1m, expr: 'ALERTS{alertstate="firing"}' }
+      - eval_time: 5m
+        expr: sum by (alertname, keyspace) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="KvbusQuotaFilling", keyspace="logs"}', value: 1 }]
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: KvbusQuotaFilling
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kv, cluster: c, keyspace: logs }
+            exp_annotations:
+              summary: Keyspace logs uses 90% of its quota, and refuses new data above 100%.
+              runbook: docs/operations/runbooks.md#kvbusquotafilling
+
   - name: jobs fail on a node whose engine has no maintenance metrics
     interval: 1m
     input_series:

@@ -14,7 +14,7 @@
         ├── NoQuorum                    required, alive
         ├── RequestTimeout              cause; never definite
         ├── Conflict                    TxnConflict is its subclass for transactions (kvbus.client)
-        ├── SessionExpired, TooManySiblings, StaleEpoch
+        ├── SessionExpired, TooManySiblings, QuotaExceeded, StaleEpoch
         ├── Overloaded                  retry_after_ms
         ├── ReadOnly, Corrupt, ShuttingDown, Internal
         └── Unreachable                 the request was not sent to any node (kvbus.client)
@@ -190,6 +190,12 @@ class TooManySiblings(ClientError):
     """The put would exceed the sibling limit. Read the key, merge its values and write with the context."""
 
     code = "too_many_siblings"
+
+
+class QuotaExceeded(ClientError):
+    """The keyspace is above its quota, so it refuses new data. Reads, deletes and other keyspaces still work."""
+
+    code = "quota_exceeded"
 
 
 class Overloaded(ClientError):

@@ -208,6 +208,16 @@ groups:
           summary: "{{ $labels.instance }} is read-only and rejects writes."
           runbook: docs/operations/runbooks.md#kvbusreadonly
 
+      - alert: KvbusQuotaFilling
+        expr: >-
+          max by (job, namespace, cluster, keyspace) (kvbus_keyspace_stored_bytes / kvbus_keyspace_quota_bytes
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.8
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} uses {{ $value | humanizePercentage }} of its quota, and refuses new data above 100%."
+          runbook: docs/operations/runbooks.md#kvbusquotafilling
+
       - alert: KvbusClockWrong
         expr: abs(kvbus_clock_offset_seconds) > 2
         for: 1m

@@ -31,6 +31,7 @@ class KeyspaceBackup:
     Attributes:
         typed: Whether the keyspace is typed, in which case its pages hold encoded values.
         value_bytes: The keyspace's value limit, or 0 if it has none.
+        quota_bytes: The keyspace's quota, or 0 if it has none.
         settings: The consistency settings that the keyspace's mode accepts.
         max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
         is_degraded: Whether acknowledged writes may be missing.
@@ -42,6 +43,7 @@ class KeyspaceBackup:
     placement: str = "keys"
     typed: bool = False
     value_bytes: int = 0
+    quota_bytes: int = 0
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool

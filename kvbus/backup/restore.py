@@ -20,7 +20,14 @@ from kvbus.backup.manifest import Manifest, StoredPage
 from kvbus.backup.page_writer import BulkClient, Counts, PageWriter, local_ms, with_retries
 from kvbus.backup.repository import Repository
 from kvbus.backup.survey import Survey
-from kvbus.backup.targets import Target, check_targets, prepare_targets, quorums_overlap, with_overlapping_quorums
+from kvbus.backup.targets import (
+    Target,
+    check_targets,
+    prepare_targets,
+    quorums_overlap,
+    restore_quotas,
+    with_overlapping_quorums,
+)
 from kvbus.client import AsyncClient
 from kvbus.core.backup.marker import MARKER_KEY, Marker
 from kvbus.core.backup.page import Page
@@ -91,7 +98,7 @@ class Restore:
                 self._report_settings(target, survey)
             await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
             try:
-                return await self._write(client, survey, markers)
+                counts = await self._write(client, survey, markers)
             except ClientError as error:
                 raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
             except ConfigError as error:
@@ -99,6 +106,8 @@ class Restore:
             except asyncio.CancelledError:
                 self.warn(f"interrupted; {_ADVICE}")
                 raise
+        await driver.run(restore_quotas(targets, survey, self.warn))
+        return counts
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:
         return [(target, stored) for target in self.targets for stored in target.backup.objects]

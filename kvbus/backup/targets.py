@@ -6,7 +6,7 @@ revision from before the restore cannot match a restored key. ``kvbus load`` doe
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -112,11 +112,26 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
 
 
 def _creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
-    """Return the fields of the request that adds a keyspace with the settings in ``backup``."""
+    """Return the fields of the request that adds a keyspace with the settings in ``backup``, except for its quota."""
     fields = {"mode": backup.mode, **backup.settings, **non_default_settings(backup)}
+    fields.pop("quota_bytes", None)
     if backup.typed:
         fields.pop("conflicts", None)
     return fields
+
+
+def restore_quotas(targets: Sequence[Target], before: Survey, warn: Callable[[str], object]) -> Procedure[None]:
+    """Set the quotas of the keyspaces that a restore has created, after it has written their keys.
+
+    A quota would otherwise stop the restore of a keyspace that was above it, or that now has fewer nodes.
+    """
+    for name, _, backup in targets:
+        if backup.quota_bytes and name not in before.keyspaces:
+            fields = {"name": name, "quota_bytes": backup.quota_bytes}
+            reply = yield AdminRequest(next(iter(before.replies)), "keyspace", fields, _DEADLINE_MS)
+            if isinstance(reply, ClientError):
+                command = f"kvbus keyspace set {name} --quota {backup.quota_bytes}"
+                warn(f"keyspace {name} may lack its quota ({reply.message}); to set it, run: {command}")
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:

@@ -9,16 +9,28 @@ invalid value, and would add 0.3 s to every start. Source: docs/reference/config
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, cast, get_args, get_origin
 
-from pydantic import AfterValidator, BaseModel, ByteSize, ConfigDict, Discriminator, Field, Tag, ValidationError
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ByteSize,
+    ConfigDict,
+    Discriminator,
+    Field,
+    Tag,
+    TypeAdapter,
+    ValidationError,
+)
 
 from kvbus.core.capabilities import Capabilities
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_VALUE_BYTES
+from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
 from kvbus.system.text_files import decoded
@@ -26,6 +38,22 @@ from kvbus.system.text_files import decoded
 ENVIRONMENT_PREFIX = "KVBUS_"
 _SEPARATOR = "__"
 _MIN_REPAIR_BYTES_S = 64 << 10
+
+
+def _size_in_bytes(given: object) -> object:
+    return parse_size(given) if isinstance(given, str) else given
+
+
+def parse_size(text: str) -> int:
+    """Return the bytes in a size such as ``10GB`` or ``512MiB``.
+
+    Raises:
+        ValueError: The text is not a size.
+    """
+    if re.fullmatch(r"[0-9]{1,19}|[0-9]{1,19}(\.[0-9]{1,19})? ?([kmgtp]i?)?b", text.strip(), re.IGNORECASE) is None:
+        raise ValueError('should be a number of bytes, or a size such as "10GB" or "512MiB"')
+    return int(TypeAdapter(ByteSize).validate_python(text))
+
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
 _Replicas = Annotated[int, Field(ge=1, le=255)]
@@ -41,6 +69,8 @@ Quorum = Annotated[
 Weight = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50)]
 """Bytes, as a number or as text with a unit: ``"256MiB"``, ``"1GB"``."""
+Quota = Annotated[int, BeforeValidator(_size_in_bytes), Field(ge=0, le=MAX_QUOTA_BYTES)]
+"""A plain integer, which may be written like a ``Size``."""
 
 
 class Section(BaseModel):
@@ -99,12 +129,13 @@ class ClusterSection(Section):
 
 
 class KeyspaceSection(Section):
-    """``[keyspaces.NAME]``: a keyspace's mode, placement, value limit, quorums and conflict resolution."""
+    """``[keyspaces.NAME]``: a keyspace's mode, placement, limits, quorums and conflict resolution."""
 
     mode: Annotated[Name, AfterValidator(mode_name)] = "ap"
     placement: Literal["keys", "tags", "one"] = "keys"
     typed: bool = False
     value_bytes: int = Field(default=0, ge=0, le=MAX_VALUE_BYTES)
+    quota_bytes: Quota = 0
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"

@@ -16,13 +16,24 @@ from kvbus.errors import (
     Internal,
     NoQuorum,
     Overloaded,
+    QuotaExceeded,
     ReadOnly,
     RequestTimeout,
     ShuttingDown,
     StaleEpoch,
 )
 
-OUTAGES = (Unreachable, RequestTimeout, NoQuorum, Overloaded, ReadOnly, ShuttingDown, StaleEpoch, Internal)
+OUTAGES = (
+    Unreachable,
+    RequestTimeout,
+    NoQuorum,
+    Overloaded,
+    QuotaExceeded,
+    ReadOnly,
+    ShuttingDown,
+    StaleEpoch,
+    Internal,
+)
 """The errors that may end without any change to the request."""
 FAILOVER_SECONDS = 60.0
 _PAUSE_SECONDS = 0.1

@@ -18,6 +18,7 @@ DEFAULT_KEYSPACE = "default"
 """The keyspace that exists without any configuration. A request without ``ks`` uses it."""
 MAX_VALUE_BYTES = 1 << 20
 """The highest value limit that a keyspace or a node can have."""
+MAX_QUOTA_BYTES = 1 << 50
 ENGINE_HEAD_BYTES = 6
 AFTER_ALL = b"\xff" * 1025
 """A bound that sorts after every suffix of a user key, because user keys have at most 1024 bytes."""
@@ -109,6 +110,7 @@ class Keyspace:
         typed: Whether keys can hold counters, sets and maps. It never changes. See :mod:`kvbus.core.typed`.
         value_bytes: The maximum size of a value, a set or a map. If it is 0, each node applies its own limits. See
             :meth:`kvbus.ports.mode.Limits.in_keyspace`.
+        quota_bytes: The size on any one node above which the keyspace refuses new data, or 0 for no limit.
         generation: The number of earlier keyspaces of this name that were dropped. A switch of modes drops one too.
         rev_base: The number that is added to the revisions that clients see. A restore raises it.
     """
@@ -123,6 +125,7 @@ class Keyspace:
     placement: str = "keys"
     typed: bool = False
     value_bytes: int = 0
+    quota_bytes: int = 0
     generation: int = 0
     rev_base: int = 0
     space: int = field(init=False)

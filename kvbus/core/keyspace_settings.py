@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 
-from kvbus.core.keyspace import MAX_VALUE_BYTES
+from kvbus.core.keyspace import MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.core.placement.tags import PLACEMENTS
 
 SettingValues = tuple[str, ...] | tuple[bool, ...] | range
@@ -35,6 +35,7 @@ SETTINGS: Mapping[str, Setting] = {
     "placement": Setting(PLACEMENTS, "--placement", is_permanent=True),
     "typed": Setting(_FLAG, "--typed", is_permanent=True),
     "value_bytes": Setting(range(MAX_VALUE_BYTES + 1), "--value-bytes"),
+    "quota_bytes": Setting(range(MAX_QUOTA_BYTES + 1), "--quota"),
 }
 PERMANENT_SETTINGS = tuple(name for name, setting in SETTINGS.items() if setting.is_permanent)
 LIMIT_SETTINGS = tuple(name for name, setting in SETTINGS.items() if not setting.is_permanent)

@@ -19,7 +19,7 @@ from kvbus.core.faults import link_rules
 from kvbus.core.health.peer_outages import PeerOutages
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.links import Links
-from kvbus.core.metrics import Metrics
+from kvbus.core.metrics import Metrics, stat_name
 from kvbus.core.operations import AWAIT_LINKS, AWAIT_STOP, WATCH
 from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call, ClientOrigin, NodeRequest, ScanRequest
@@ -45,6 +45,7 @@ from kvbus.node.digests import replica_digests
 from kvbus.node.direct_gets import DirectGetHandler
 from kvbus.node.keyspace_stats import keyspace_stats
 from kvbus.node.link_reports import LinkReports
+from kvbus.node.quotas import Quotas
 from kvbus.node.switch.handler import SWITCH_OPERATIONS, SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
@@ -96,6 +97,7 @@ class NodeView(Protocol):
     clock: ClusterClock | None
     engine: Engine
     limits: Limits
+    quotas: Quotas
     metrics: Metrics
 
     def stats(self) -> dict[str, int]:
@@ -292,6 +294,7 @@ class AdminRequests:
         # ``tick.wall_ms`` is the cluster time, which would hide a wrong local clock.
         local_ms = tick.wall_ms if self._node.clock is None else self._node.clock.wall_ms
         keyspaces = keyspace_stats(self._node.metrics.keyspaces, self._node.engine, self._node.keyspaces)
+        keyspaces |= {stat_name(name, "quota_kib"): size >> 10 for name, size in self._node.quotas.enforced.items()}
         return {"stats": self._node.stats() | keyspaces | {"wall_clock_s": local_ms // 1000}}
 
     def _watch(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
@@ -356,6 +359,8 @@ class AdminRequests:
         return {"pending": any(pending)}
 
     def _change_topology(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
+        if request.fields.get("quota_bytes"):
+            self._node.quotas.require_support()
         self._membership.request_change(request.call, request.fields, tick.now)
         out.wake(tick.now)
         return None

@@ -8,6 +8,7 @@ The keyspace is frozen by a switch of modes.           The request is held until
 The node is stopping, is leaving or was not accepted.  ``ShuttingDown``
 The node's adoption is not complete.                   ``ShuttingDown``
 Another member does not support the operation.         ``Unsupported``
+A write stores data in a keyspace above its quota.     ``QuotaExceeded``
 The keyspace was dropped after the request's parsing.  ``UnknownKeyspace``
 A scan asks for an order that it cannot have.          ``BadRequest``
 =====================================================  ====================================================
@@ -24,8 +25,9 @@ from kvbus.core.keyspace import keyspace_dropped
 from kvbus.core.operations import WATCH
 from kvbus.core.request import Call, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
-from kvbus.errors import BadRequest, RequestTimeout, ShuttingDown, Unsupported
+from kvbus.errors import BadRequest, QuotaExceeded, RequestTimeout, ShuttingDown, Unsupported
 from kvbus.node.ordered_scans import narrow_scan
+from kvbus.node.quotas import new_data_positions
 from kvbus.node.switch.gate import SwitchGate, reject
 from kvbus.ports.mode import Mode, ModeContext
 
@@ -42,8 +44,7 @@ class Admission:
         is_starting: True until the links to the peers are up. Without its peers, the node could report a key as absent
             although other replicas have it.
         is_closed: True if the node is about to leave the cluster or is being adopted, so that it serves no clients.
-        unsupported: The error message for each operation or option that is rejected because a member runs an older
-            version.
+        unsupported: The messages that :meth:`refuse_unsupported` has set.
     """
 
     def __init__(
@@ -62,6 +63,8 @@ class Admission:
         self.is_starting = True
         self.is_closed = readiness.is_adopting()
         self.unsupported: Mapping[str, str] = {}
+        self._above_quota: Mapping[str, str] = {}
+        self._has_refusals = False
         self._started_at = inf
         # The requests that arrived during start-up, and their deadlines. All three are empty afterwards.
         self._queued_requests: list[RequestColumns] = []
@@ -74,11 +77,19 @@ class Admission:
             tick = self._queue_during_startup(tick, out)
         if tick.is_stopping or self.is_closed or self._links.rejected_reason:
             return self._reject_all(tick, out)
-        if self.unsupported and tick.requests:
-            tick = self._reject_unsupported(tick, out)
+        if self._has_refusals and tick.requests:
+            tick = self._reject_above_quota(self._reject_unsupported(tick, out), out)
         if tick.scans:
             tick = tick.replace(scans=self._narrow_scans(tick.scans, out))
         return tick
+
+    def refuse_unsupported(self, messages: Mapping[str, str]) -> None:
+        """Set the error message for each operation or option that is refused because a member runs an older version."""
+        self.unsupported, self._has_refusals = messages, bool(messages or self._above_quota)
+
+    def refuse_new_data(self, messages: Mapping[str, str]) -> None:
+        """Set the error message for each keyspace that is above its quota."""
+        self._above_quota, self._has_refusals = messages, bool(messages or self.unsupported)
 
     def is_serving(self, tick: Tick) -> bool:
         """Return whether the node is in a state in which it neither queues nor rejects all requests."""
@@ -208,6 +219,17 @@ class Admission:
             if name := next((name for name in self.unsupported if _uses(columns, name)), None):
                 details = {} if name == columns.kind else {"field": name.removeprefix(f"{columns.kind} with ")}
                 reject(columns, Unsupported(self.unsupported[name], details=details), out)
+            else:
+                admitted.append(columns)
+        return tick if admitted == tick.requests else tick.replace(requests=admitted)
+
+    def _reject_above_quota(self, tick: Tick, out: Effects) -> Tick:
+        admitted: list[RequestColumns] = []
+        for columns in tick.requests:
+            if (message := self._above_quota.get(columns.keyspace)) and (refused := new_data_positions(columns)):
+                reject(columns.select(refused), QuotaExceeded(message), out)
+                if others := sorted({*range(len(columns.calls))}.difference(refused)):
+                    admitted.append(columns.select(others))
             else:
                 admitted.append(columns)
         return tick if admitted == tick.requests else tick.replace(requests=admitted)

@@ -47,6 +47,7 @@ from kvbus.node.backup.handler import BackupHandler
 from kvbus.node.direct_gets import DirectGetHandler
 from kvbus.node.dropped_data import DroppedKeyspaceCleaner
 from kvbus.node.flow_control.storage_backlog import BACKLOG, StorageBacklog
+from kvbus.node.quotas import Quotas, is_quota_report
 from kvbus.node.switch.gate import SwitchGate
 from kvbus.node.switch.handler import SwitchHandler
 from kvbus.node.watch.handler import WatchHandler
@@ -152,6 +153,8 @@ class Node:
         self._switches = SwitchHandler(context, self.modes, gate, self._membership, self.unready_reasons)
         self._admission = Admission(context, self.modes, self._readiness, self.clock, gate)
         self._direct_gets = DirectGetHandler(context, self.modes)
+        can_report = BACKLOG[0] not in mode_table.frame_modes
+        self.quotas = Quotas(context, can_report=can_report)
         self._admin_requests = AdminRequests(
             self,
             admission=self._admission,
@@ -166,7 +169,6 @@ class Node:
         self._open_keyspace, self._drop_keyspace = mode_table.open_keyspace, mode_table.drop_keyspace
         self._open_target = mode_table.open_target
         self._frame_modes, self._served_keyspaces = mode_table.frame_modes, mode_table.served_keyspaces
-        can_report = BACKLOG[0] not in self._frame_modes
         self._storage_backlog = StorageBacklog(context, self.capabilities, can_report=can_report)
         # The first bytes of the peer frames that the node handles itself and does not pass on to the modes.
         handlers = (
@@ -282,6 +284,7 @@ class Node:
         self._control_at = min(
             inf if clock is None else clock.poll_at,
             membership.poll_at,
+            self.quotas.check_at,
             inf if self._hang_detector is None else self._hang_detector.check_at,
             self._keyspace_cleaner.check_at if self.topology.dropped_spaces else inf,
         )
@@ -306,6 +309,8 @@ class Node:
             tick = tick.replace(fell_silent=links.poll(now, has_unread_frames=tick.persisted is not None))
         if tick.jobs or tick.gossip:
             self._step_gossip(tick, out)
+        if now >= self.quotas.check_at:
+            self._admission.refuse_new_data(self.quotas.step(now, out))
         return tick
 
     def _step_observers(self, tick: Tick, out: Effects) -> None:
@@ -384,7 +389,8 @@ class Node:
                 else:
                     self.links.record_congestion(peer, delay_seconds, tick.now)
             elif frame[:1] == BACKLOG and BACKLOG in self._node_frame_kinds:
-                self._storage_backlog.record_report(peer, frame, tick.now)
+                receiver = self.quotas if is_quota_report(frame) else self._storage_backlog
+                receiver.record_report(peer, frame, tick.now)
             elif frame[:1] == STOPPING and STOPPING in self._node_frame_kinds:
                 if frame == STOPPING:
                     self.outages.record_notice(peer)
@@ -411,6 +417,7 @@ class Node:
         tick = tick.replace(topology_changed=True)
         dropped = self._update_keyspaces(out)
         self._switch_gate.apply_topology()
+        self.quotas.apply_keyspaces()
         if dropped:
             tick = self._admission.drop_keyspaces(dropped, tick, out)
         self._update_unsupported()
@@ -443,7 +450,7 @@ class Node:
         self.ticks = TickSource(may_reuse=self.modes.keys() <= BUILT_IN.keys())
 
     def _update_unsupported(self) -> None:
-        self._admission.unsupported = self._feature_gate.unsupported_operations()
+        self._admission.refuse_unsupported(self._feature_gate.unsupported_operations())
 
     def _step_gossip(self, tick: Tick, out: Effects) -> None:
         self.metrics.peer_protocol_errors_total += self.gossip.receive(tick.gossip)

@@ -5,7 +5,7 @@ Calls are synchronous, and only the group commit waits for the disk.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol, TypeAlias, TypedDict, runtime_checkable
 
@@ -370,6 +370,22 @@ class MeasuringEngine(Protocol):
 
         Args:
             spaces: The keyspaces' numbers.
+        """
+        ...
+
+
+@runtime_checkable
+class QuotaEngine(MeasuringEngine, Protocol):
+    """An optional extension of :class:`MeasuringEngine`, without which a node does not enforce keyspace quotas.
+
+    The estimates must include unflushed data, and must not attribute the data of one keyspace to another.
+    """
+
+    def set_quotas(self, quotas: Mapping[int, int]) -> None:
+        """Remove the garbage of a keyspace promptly when it approaches its quota, until the next call.
+
+        Args:
+            quotas: The quotas in bytes, by keyspace number.
         """
         ...
 

@@ -196,7 +196,7 @@ class NodeCollector(Collector):
 
 
 def _keyspace_metrics(node: Node) -> Iterable[Metric]:
-    """Yield the clients' load on each keyspace, and its size."""
+    """Yield the clients' load on each keyspace, its size and its quota."""
     label = ["keyspace"]
     operations = CounterMetricFamily(
         "kvbus_keyspace_operations", "Client operations that were not refused as overloaded.", labels=[*label, "op"]
@@ -213,7 +213,10 @@ def _keyspace_metrics(node: Node) -> Iterable[Metric]:
         sent.add_metric([name], load.sent_bytes)
     for name, size in stored_bytes(node.engine, node.keyspaces).items():
         stored.add_metric([name], size)
-    yield from (operations, refused, received, sent, stored)
+    quota = GaugeMetricFamily("kvbus_keyspace_quota_bytes", "The quota that this node enforces.", labels=label)
+    for name, size in node.quotas.enforced.items():
+        quota.add_metric([name], size)
+    yield from (operations, refused, received, sent, stored, quota)
 
 
 def _limited_metric(node: Node) -> Metric:

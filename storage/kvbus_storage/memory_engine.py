@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic
 
 from kvbus.core.types import Lsn
@@ -235,6 +235,9 @@ class MemoryEngine(LoggedEngine[CommitLog]):
     def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
         """Estimate the size of each keyspace's keys and records."""
         return self._memtable.keyspace_bytes(spaces)
+
+    def set_quotas(self, quotas: Mapping[int, int]) -> None:
+        """Do nothing, because :meth:`keyspace_bytes` counts no garbage."""
 
     def stats(self) -> dict[str, int]:
         """Return gauges and counters. Times are in microseconds, and ``read_only`` is 0 or 1."""

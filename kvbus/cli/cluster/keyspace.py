@@ -13,7 +13,7 @@ import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.options import OutputOption
+from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
 from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say, table
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import MAX_VALUE_BYTES
@@ -44,6 +44,26 @@ ValueBytesOption = Annotated[
 ]
 
 
+def _quota_bytes(text: str) -> int:
+    from kvbus.config.schema import parse_size
+
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise typer.BadParameter(f"the quota {error}") from None
+
+
+QuotaOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="SIZE",
+        parser=_quota_bytes,
+        help="Size on any one node, such as 10GB, above which the keyspace refuses new data. With 0, the default, it "
+        "has no quota.",
+    ),
+]
+
+
 class Siblings(StrEnum):
     """What a switch to CP does with a key that has siblings."""
 
@@ -53,17 +73,30 @@ class Siblings(StrEnum):
 
 @app.command("list")
 def list_keyspaces(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
-    """List the keyspaces and their settings."""
+    """List the keyspaces with their settings and sizes.
+
+    "stored" is the estimated size of all replicas on the members that respond. A quota limits the size on each node.
+    """
+    from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size
+    from kvbus.cli.status.survey import survey_cluster
+
     with report_errors(output), connected(cluster) as connection:
-        keyspaces = connection.keyspaces
+        keyspaces, survey = connection.keyspaces, survey_cluster(connection, DEFAULT_DEADLINE_MS)
+    sizes = {name: keyspace_size(survey, name, each) for name, each in keyspaces.items()}
     if output is Output.JSON:
-        print_json({"keyspaces": keyspaces})
+        print_json({"keyspaces": {name: {**each, **sizes[name].as_map()} for name, each in keyspaces.items()}})
         return
     rows = [
-        [name, str(each["mode"]), str(each.get("placement", "keys")), "yes" if each.get("typed") else "no"]
+        [
+            name,
+            str(each["mode"]),
+            str(each.get("placement", "keys")),
+            "yes" if each.get("typed") else "no",
+            *sizes[name].cells(),
+        ]
         for name, each in keyspaces.items()
     ]
-    table(["keyspace", "mode", "placement", "typed"], rows)
+    table(["keyspace", "mode", "placement", "typed", *SIZE_HEADINGS], rows)
 
 
 @app.command()
@@ -89,6 +122,7 @@ def add(
         ),
     ] = False,
     value_bytes: ValueBytesOption = None,
+    quota: QuotaOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -109,7 +143,9 @@ def add(
         "w": _quorum(w),
         "availability": availability,
         "conflicts": conflicts,
-        **non_default_settings({"placement": placement, "typed": typed, "value_bytes": value_bytes}),
+        **non_default_settings(
+            {"placement": placement, "typed": typed, "value_bytes": value_bytes, "quota_bytes": quota}
+        ),
     }
     _request_change(name, settings, cluster, output, is_new=True)
 
@@ -132,6 +168,7 @@ def change(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --mode: do not ask for confirmation.")] = False,
     value_bytes: ValueBytesOption = None,
+    quota: QuotaOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -139,12 +176,12 @@ def change(
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Change a keyspace's mode, value limit or consistency settings.
+    """Change a keyspace's mode, limits or consistency settings.
 
     Settings that you omit keep their current values. A switch to AP begins with the default consistency settings.
     """
     settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    limits = {"value_bytes": value_bytes}
+    limits = {"value_bytes": value_bytes, "quota_bytes": quota}
     if mode is None:
         if siblings is not None or preview:
             raise typer.BadParameter("--siblings and --preview apply only to a switch; add --mode, or omit them")

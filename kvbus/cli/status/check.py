@@ -16,6 +16,7 @@ from kvbus.cli.options import (
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.cli.status.findings import disk_warnings, findings, names, restart_warnings
+from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
@@ -52,7 +53,12 @@ def check(
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
         )
         say(f"ok: all {len(survey.members)} nodes of {survey.hello['cluster']} are up{replicas}")
-    for warning in (*disk_warnings(survey), *restart_warnings(survey), *_warnings(survey.topology)):
+    for warning in (
+        *disk_warnings(survey),
+        *quota_warnings(survey),
+        *restart_warnings(survey),
+        *_warnings(survey.topology),
+    ):
         print_stderr(f"kvbus: {warning}")
     if problems:
         raise typer.Exit(EXIT_ERROR)

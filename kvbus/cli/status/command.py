@@ -25,6 +25,7 @@ from kvbus.cli.status.findings import (
     restart_warnings,
 )
 from kvbus.cli.status.guarantees import guarantees, known_settings
+from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size, quota_warnings
 from kvbus.cli.status.survey import NodeReport, Survey, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
 
@@ -41,7 +42,7 @@ def status(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Show each node's state, record count, disk use and version, and each keyspace's consistency guarantees.
+    """Show each node's state, record count, disk use and version, and each keyspace's guarantees and size.
 
     The record count is not the number of keys. It includes tombstones until they are garbage-collected. It also
     includes overwritten or moved records until a compaction removes them. Use "kvbus scan" to list keys.
@@ -120,7 +121,12 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
     if message := progress.text([node.name for node in survey.members if node.is_leaving], survey.reports.values()):
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
-    for warning in (*disk_warnings(survey), *restart_warnings(survey), *clock_warnings(survey)):
+    for warning in (
+        *disk_warnings(survey),
+        *quota_warnings(survey),
+        *restart_warnings(survey),
+        *clock_warnings(survey),
+    ):
         yield warning, "yellow"
     if any(node.is_witness for node in survey.members):
         yield "a witness votes in CP keyspaces and holds no data", ""
@@ -151,6 +157,9 @@ def _draw_keyspaces(survey: Survey) -> None:
     ]
     print_styled("")
     table(["keyspace", "mode", "r", "w", *_GUARANTEE_COLUMNS], rows, wrapped=_GUARANTEE_COLUMNS)
+    print_styled("")
+    sizes = [[name, *keyspace_size(survey, name, keyspace).cells()] for name, keyspace in keyspaces.items()]
+    table(["keyspace", *SIZE_HEADINGS], sizes)
     if newest := [name for name, keyspace in keyspaces.items() if keyspace.get("conflicts") == "newest"]:
         print_styled(f"\nlast write wins for concurrent writes to {names(newest)}")
     for placement, effect in (("tags", "keys with the same {tag}"), ("one", "all keys")):
@@ -174,7 +183,9 @@ def status_report(survey: Survey) -> dict[str, object]:
         "asked": survey.contacted,
         "epoch": survey.topology["epoch"],
         **Progress.of(survey.topology)._asdict(),
-        "keyspaces": _keyspaces(survey),
+        "keyspaces": {
+            name: {**each, **keyspace_size(survey, name, each).as_map()} for name, each in _keyspaces(survey).items()
+        },
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),
     }

@@ -32,6 +32,7 @@ _STATUS_OF_CODE = {
     "corrupt": 502,
     "internal": 502,
     "timeout": 504,
+    "quota_exceeded": 507,
 }
 _UNAVAILABLE = 503
 

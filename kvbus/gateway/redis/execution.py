@@ -10,7 +10,7 @@ from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.replies import TxnConflict
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
-from kvbus.errors import ClientError, Conflict, TooLarge, Unauthorized
+from kvbus.errors import ClientError, Conflict, QuotaExceeded, TooLarge, Unauthorized
 from kvbus.gateway.redis.evaluation import Evaluation, run
 from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
 from kvbus.gateway.redis.replies import RedisError, Reply
@@ -134,7 +134,7 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
             lost = _changed_keys(conflict, view)
         except ClientError as error:
             is_script_denied = evaluation.has_scripts and isinstance(error, Unauthorized)
-            if (isinstance(error, TooLarge) or is_script_denied) and len(jobs) > 1:
+            if (isinstance(error, TooLarge | QuotaExceeded) or is_script_denied) and len(jobs) > 1:
                 losses.close()
                 return await _execute_in_halves(store, keyspace, jobs)
             if isinstance(error, SETTINGS_ERRORS):

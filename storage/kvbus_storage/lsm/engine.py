@@ -7,7 +7,7 @@ After this flush, the memtable's records move to the row cache if its keys were 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
@@ -339,6 +339,10 @@ class LsmEngine(LoggedEngine[CommitLog]):
         in_memtables = [memtable.keyspace_bytes(spaces) for memtable in self._memtables.newest_first()]
         return [sum(sizes) for sizes in zip(in_tables, *in_memtables, strict=True)]
 
+    def set_quotas(self, quotas: Mapping[int, int]) -> None:
+        """Reclaim the garbage of the keyspaces that approach these sizes."""
+        self._maintenance.quota_reclaimer.set_quotas(quotas)
+
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
         """Delete all keys with ``start <= key < end``, immediately and durably."""
         self._log.check_writable()
@@ -425,6 +429,7 @@ class LsmEngine(LoggedEngine[CommitLog]):
         is_old = self._log.is_old(has_closed=bool(self._segments), tombstones=self._memtables.active.tombstones)
         # A full disk gets frequent flushes, because a delete frees space only after its flush.
         is_urgent = self.reserve.is_reached or (self.reserve.is_low and self._memtables.active.tombstones > 0)
+        is_urgent = is_urgent or self._maintenance.quota_reclaimer.needs_flush(self._catalog.levels, self._memtables)
         frees_space = is_urgent and self._log.has_new_batches and not self._memtables.frozen
         return is_old or frees_space or len(self._segments) > _MAX_SEGMENTS
 

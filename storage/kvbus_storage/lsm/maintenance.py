@@ -58,6 +58,7 @@ from kvbus_storage.lsm.installation import Installer
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from kvbus_storage.lsm.memtables import FrozenMemtable, Memtables
 from kvbus_storage.lsm.obsolete_files import Sweeper, SweepTask, sweep
+from kvbus_storage.lsm.quota_reclamation import QuotaReclaimer
 from kvbus_storage.lsm.range_deletions import RangeTombstone, ranges_deleted_by
 from kvbus_storage.lsm.reclamation import Reclaimer, RoutineReclaimer, min_garbage_share
 from kvbus_storage.lsm.shape.guards import guards_in
@@ -125,6 +126,7 @@ class Maintenance:
         self._picker = CompactionPicker(options)
         self._reclaimer = Reclaimer()
         self._routine_reclaimer = RoutineReclaimer(clock)
+        self.quota_reclaimer = QuotaReclaimer(clock)
         self._clock = clock
         self._submitted_at = 0.0
         self._tombstones_flushed_at = -inf
@@ -324,7 +326,10 @@ class Maintenance:
         reclaims = reserve.is_low or picker.lacks_space or self._reclaimer.is_in_pass
         picker.expects_tombstones = not reclaims and self._expects_tombstones()
         # In a deep level 0, one compaction frees the space of many rewrites.
-        if picker.lacks_space or (reclaims and not self.throttle.is_compaction_starved(self._depth_to_compact)):
+        may_rewrite = not self.throttle.is_compaction_starved(self._depth_to_compact)
+        if may_rewrite and (rewrite := self._pick_for_quota(is_urgent=True)):
+            return rewrite
+        if picker.lacks_space or (reclaims and may_rewrite):
             room_share = 0 if picker.lacks_space else (reserve.room_bytes or 0) / max(reserve.size_bytes, 1)
             min_share = min_garbage_share(room_share)
             rewrite = self._reclaimer.pick(self._catalog.levels, self._corrupt_tables, picker.max_bytes, min_share)
@@ -339,10 +344,14 @@ class Maintenance:
         # Picking a compaction may have edited the manifest, after which no job can start.
         if compaction is None and not reclaims and self._can_submit():
             written_bytes = self.flushed_bytes + self._memtables.data_bytes
-            return self._routine_reclaimer.pick(
+            return self._pick_for_quota(is_urgent=False) or self._routine_reclaimer.pick(
                 self._catalog.levels, self._corrupt_tables, picker.max_bytes, picker.options, written_bytes
             )
         return compaction
+
+    def _pick_for_quota(self, *, is_urgent: bool) -> Compaction | None:
+        levels, max_bytes = self._catalog.levels, self._picker.max_bytes
+        return self.quota_reclaimer.pick(levels, self._memtables, self._corrupt_tables, max_bytes, is_urgent=is_urgent)
 
     def _expects_tombstones(self) -> bool:
         """Return whether many keys are being deleted. Garbage collection deletes in bursts while writes continue."""
@@ -739,6 +748,7 @@ class Maintenance:
         self._flushes_out_of_space = 0
         self._reclaimer.request_pass()
         self._routine_reclaimer.request_pass()
+        self.quota_reclaimer.record_flush()
         if sum(meta.tombstones for meta in metas) >= MANY_TOMBSTONES:
             self._tombstones_flushed_at = self._clock()
         self.flushed_bytes += sum(meta.size_bytes for meta in metas)

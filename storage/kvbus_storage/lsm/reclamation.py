@@ -45,12 +45,14 @@ def min_garbage_share(room_share: float) -> float:
 class Reclaimer:
     """Finds tables with garbage by sampling their keys. A *pass* examines each table once.
 
+    With a half-open ``key_range``, only the garbage and the data in that range count.
+
     Attributes:
         is_freeing: Whether the current pass, or else the last one, has found a rewrite that fits.
     """
 
-    def __init__(self, poll_bytes: int = _POLL_BYTES) -> None:
-        self._poll_bytes = poll_bytes
+    def __init__(self, poll_bytes: int = _POLL_BYTES, key_range: tuple[bytes, bytes] | None = None) -> None:
+        self._poll_bytes, self._key_range = poll_bytes, key_range
         # The numbers of the tables that the current pass has yet to examine, with the next one last.
         self._pending: list[int] = []
         self._is_pass_due = True
@@ -86,11 +88,14 @@ class Reclaimer:
             if number in excluded or number not in positions:
                 continue
             at, table = positions[number]
+            size_bytes = table.meta.size_bytes if self._key_range is None else table.approximate_bytes(*self._key_range)
+            if not size_bytes:
+                continue
             newer = _overlapping(levels.runs[:at], table, excluded)
             if not (newer or table.deleted_ranges):
                 continue
             try:
-                garbage_share, read_bytes = _sample(table, newer)
+                garbage_share, read_bytes = _sample(table, newer, self._key_range)
             except CorruptionError:
                 # The rewrite reads the same block, and reports the corrupt table.
                 garbage_share, read_bytes = min_share, 0
@@ -99,7 +104,7 @@ class Reclaimer:
                 continue
             # Another pass retries a rewrite that does not fit yet, or that fails.
             self._is_pass_due = True
-            if table.meta.size_bytes * (1 - garbage_share) <= max_bytes:
+            if table.meta.size_bytes - garbage_share * size_bytes <= max_bytes:
                 self.is_freeing = self._has_found = True
                 return Compaction(
                     runs=[[table]],
@@ -186,10 +191,10 @@ def _overlapping(runs: tuple[Run, ...], table: Table, excluded: Collection[int])
     return tuple(parts)
 
 
-def _sample(table: Table, newer: tuple[Run, ...]) -> tuple[float, int]:
+def _sample(table: Table, newer: tuple[Run, ...], key_range: tuple[bytes, bytes] | None) -> tuple[float, int]:
     """Estimate the share of a table's bytes that are hidden or deleted. Also return the size of the sample."""
     garbage, read_bytes = 0.0, 0
-    for block, weight in Counter(table.evenly_spaced_blocks(_SAMPLED_BLOCKS)).items():
+    for block, weight in Counter(table.evenly_spaced_blocks(_SAMPLED_BLOCKS, key_range)).items():
         keys, records = table.entries(block)
         sizes = [len(key) + len(record) for key, record in zip(keys, records, strict=True)]
         # The sample runs backwards, because a large record ends its block.

@@ -180,19 +180,28 @@ class Table:
         if start <= self.first_key and self.last_key < end:
             return self.meta.size_bytes
         try:
-            first, last = self.block_of(start), self.blocks if self.last_key < end else self.block_of(end)
+            first, last = self._blocks_in(start, end)
         except CorruptionError:
             # Reads report the corruption. A scrape must still succeed.
             return 0
         bounds = self._bounds
         return self.meta.size_bytes * (bounds[last] - bounds[first]) // (bounds[-1] - bounds[0]) if first < last else 0
 
-    def evenly_spaced_blocks(self, count: int) -> list[int]:
-        """Return the blocks at ``count`` evenly spaced offsets. A large block can appear several times."""
-        if not self.blocks:
+    def evenly_spaced_blocks(self, count: int, key_range: tuple[bytes, bytes] | None = None) -> list[int]:
+        """Return the blocks at ``count`` evenly spaced offsets of the table, or of a half-open range of its keys.
+
+        A large block can appear several times.
+        """
+        first, last = (0, self.blocks) if key_range is None else self._blocks_in(*key_range)
+        if first >= last:
             return []
         bounds = self._bounds
-        return [bisect_right(bounds, bounds[-1] * (2 * at + 1) // (2 * count)) - 1 for at in range(count)]
+        begin, size_bytes = bounds[first], bounds[last] - bounds[first]
+        return [bisect_right(bounds, begin + size_bytes * (2 * at + 1) // (2 * count)) - 1 for at in range(count)]
+
+    def _blocks_in(self, start: bytes, end: bytes) -> tuple[int, int]:
+        """Return the first block and the end of the blocks that count as part of a half-open key range."""
+        return self.block_of(start), self.blocks if self.last_key < end else self.block_of(end)
 
     def key_after(self, block: int) -> bytes:
         """Return a key that is above the keys of ``block`` and at most the first key of the next block."""

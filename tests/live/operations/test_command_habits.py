@@ -22,7 +22,8 @@ def test_a_url_and_keyspace_select_the_keyspace(tmp_path):
         assert output("get", "key", "--connect", url, "--keyspace", "shop").strip() == "in shop"
         assert output("get", "key", "--connect", url).strip() == "in default"
         assert "invalid option" in output("get", "key", "--connect", f"{url}?w=2")
-        assert ["shop", "ap", "tags", "no"] in map(str.split, output("keyspace", "list", "--connect", url).splitlines())
+        rows = [line.split() for line in output("keyspace", "list", "--connect", url).splitlines()]
+        assert ["shop", "ap", "tags", "no", "none"] in [row[:4] + row[-1:] for row in rows]
         assert [*json.loads(output("keyspace", "list", "--connect", url, "-o", "json"))["keyspaces"]] == [
             "default",
             "shop",

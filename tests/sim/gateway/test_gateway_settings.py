@@ -110,3 +110,15 @@ def test_redis_commands_follow_the_value_limit_at_once(cluster, settings):
         assert redis.pipeline("HSET index more 1", "HLEN index") == [1, 10_001]
         assert redis.pipeline(("SET", "page", page), "EXPIRE page 60", "GET page") == [OK, 1, page]
         assert redis("SET", "page", page + b"!") == Fails("store less$")
+
+
+def test_keyspace_above_its_quota_replies_oom_only_to_commands_that_store_data(cluster):
+    recreate(cluster, TYPED)
+    with simulated_gateway(cluster) as gateway, cluster.client() as client:
+        redis = gateway.connect("tags")
+        assert redis("MSET", "a", bytes(5000), "b", 1, "c", 1) == OK
+        client.admin("keyspace", {"name": "tags", "quota_bytes": 1})
+        cluster.sleep(0.5)
+        assert redis("SET", "b", 2) == Fails("^OOM keyspace tags stores")
+        assert redis("INCR", "b") == Fails("^OOM")
+        assert [redis("GET", "b"), redis("DEL", "c")] == [b"1", 1]

@@ -9,7 +9,7 @@ from typer.main import get_command
 
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.survey import survey_members
-from kvbus.backup.targets import Target, prepare_targets
+from kvbus.backup.targets import Target, prepare_targets, restore_quotas
 from kvbus.cli.cluster import keyspace as commands
 from kvbus.config.keyspace_plan import plan_keyspaces, setting_text
 from kvbus.config.loader import load_config
@@ -27,6 +27,7 @@ EXAMPLES = {
     "placement": "tags",
     "typed": True,
     "value_bytes": 20_000,
+    "quota_bytes": 10_000_000_000,
     "r": 1,
     "w": 3,
     "availability": "quorum",
@@ -124,5 +125,7 @@ def test_dump_advises_a_command_that_adds_the_keyspace_with_the_setting(world, k
 @each_setting
 def test_restore_creates_the_keyspace_with_the_setting(world, backup, key, value):
     targets = [Target(f"restored-{key}", key, backup.keyspaces[key])]
-    perform(world, prepare_targets(targets, perform(world, survey_members()), NOW_MS, NOW_MS))
+    survey = perform(world, survey_members())
+    perform(world, prepare_targets(targets, survey, NOW_MS, NOW_MS))
+    perform(world, restore_quotas(targets, survey, pytest.fail))
     assert reported(world)[f"restored-{key}"][key] == value

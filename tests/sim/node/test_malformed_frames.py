@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from kvbus.core.columns import pack_column
 from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
+from kvbus.node.flow_control.storage_backlog import BACKLOG
+from kvbus.node.quotas import is_quota_report
 from kvbus.wire.cbor import dumps
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.ap.frames import (
@@ -89,6 +91,7 @@ def battered(world: Bench, garbage: list[bytes]) -> dict[int, Reply]:
 def test_random_bytes_change_nothing(garbage: list[bytes]) -> None:
     # Any four bytes make a valid CONGESTION or BACKLOG frame, and STOPPING has no contents.
     garbage = [frame for frame in garbage if not (len(frame) == 5 and frame[0] in (0x39, 0x3A)) and frame != b"\x3b"]
+    garbage = [frame for frame in garbage if not (frame[:1] == BACKLOG and is_quota_report(frame))]
     world = Bench(3)
     battered(world, [frame for frame in garbage if not 0x10 <= (frame or b"\0")[0] < 0x20])
     assert [reply["ok"] for reply in world.replies.values()] == [True] * 6

@@ -150,7 +150,7 @@ def test_keyspaces_are_summed_over_the_nodes_with_the_busiest_first() -> None:
     Console(width=80, file=shown).print(*load_sections([loaded_node(), loaded_node(), stats_window()]))
     lines = [" ".join(line.split()) for line in shown.getvalue().splitlines()]
     assert "Background CPU (highest node): collection 20%, anti_entropy 3%" in lines
-    assert lines[-2:] == ["web_carts 80 1,200 2.0 MB 20.5 kB 1.0 GB", "bank 100 0 0 0 –"]
+    assert lines[-2:] == ["web_carts 80 1,200 2.0 MB 20.5 kB 1.0 GB –", "bank 100 0 0 0 – –"]
 
 
 def test_nodes_of_an_earlier_version_have_no_load_sections() -> None:

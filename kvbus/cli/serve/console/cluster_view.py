@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 
 from kvbus.cli.connection import Progress, moving_replicas
 from kvbus.cli.status.command import status_report
 from kvbus.cli.status.findings import clock_warnings, findings, member_state, replica_set, restart_warnings
 from kvbus.cli.status.guarantees import guarantees
+from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
 from kvbus.cli.status.survey import Survey, lost_links
@@ -50,6 +51,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "findings": [
             *(each._asdict() for each in findings(survey)),
             *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
+            *({"about": "quota", "message": warning} for warning in quota_warnings(survey)),
             *({"about": "restarts", "message": warning} for warning in restart_warnings(survey)),
         ],
         "accepts_faults": bool(monitor.accept_faults),
@@ -78,8 +80,8 @@ def _keyspaces(survey: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
     ]
 
 
-def _keyspace_loads(windows: Collection[StatsWindow], names: Iterable[str]) -> list[Fields]:
-    """Return the load and the size of each keyspace. A figure is None if no node reports it."""
+def _keyspace_loads(windows: Collection[StatsWindow], keyspaces: Mapping[str, Fields]) -> list[Fields]:
+    """Return the load, the size and the quota of each keyspace. A figure is None if no node reports it."""
     served, refused = keyspace_rates(windows, "operations_total"), keyspace_rates(windows, "refused_total")
     received, sent = keyspace_rates(windows, "received_kib_total"), keyspace_rates(windows, "sent_kib_total")
 
@@ -94,6 +96,8 @@ def _keyspace_loads(windows: Collection[StatsWindow], names: Iterable[str]) -> l
             "received_bytes_per_second": in_bytes(received.get(name)),
             "sent_bytes_per_second": in_bytes(sent.get(name)),
             "stored_bytes": in_bytes(stored_kib(windows, name)),
+            "largest_node_bytes": each["largest_node_bytes"],
+            "quota_bytes": each.get("quota_bytes"),
         }
-        for name in names
+        for name, each in keyspaces.items()
     ]

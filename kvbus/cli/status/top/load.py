@@ -13,7 +13,7 @@ from rich.text import Text
 
 from kvbus.cli.status.findings import names
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
-from kvbus.core.metrics import BACKGROUND_STAT, UNKNOWN_KEYSPACE
+from kvbus.core.metrics import BACKGROUND_STAT, UNKNOWN_KEYSPACE, stat_name
 
 
 def refusal_note(windows: Mapping[str, StatsWindow]) -> str:
@@ -54,7 +54,7 @@ def _keyspaces(windows: Collection[StatsWindow]) -> Table | None:
         return None
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     table.add_column("keyspace", overflow="fold")
-    for heading in ("ops/s", "refused/s", "received/s", "sent/s", "stored"):
+    for heading in ("ops/s", "refused/s", "received/s", "sent/s", "stored", "quota used"):
         table.add_column(heading, justify="right", no_wrap=True)
     for name in sorted(served, key=lambda name: (-served[name] - refused[name], name)):
         if name == UNKNOWN_KEYSPACE and not (served[name] or refused[name]):
@@ -67,8 +67,16 @@ def _keyspaces(windows: Collection[StatsWindow]) -> Table | None:
             _size(received[name]),
             _size(sent[name]),
             "–" if stored is None else _size(stored),
+            _quota_usage(windows, name),
         )
     return table
+
+
+def _quota_usage(windows: Collection[StatsWindow], keyspace: str) -> str:
+    """Return the share of its quota that a keyspace takes on the fullest node."""
+    stored, quota = stat_name(keyspace, "stored_kib"), stat_name(keyspace, "quota_kib")
+    shares = [each.stats[stored] / max(each.stats[quota], 1) for each in windows if quota in each.stats]
+    return f"{max(shares):.0%}" if shares else "–"
 
 
 def _size(kib: float) -> str:

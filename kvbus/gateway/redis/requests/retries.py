@@ -9,7 +9,7 @@ from typing import TypeVar
 from kvbus.client.api import failover
 from kvbus.client.api.failover import TEMPORARY, Schedule, Steps, combined
 from kvbus.client.api.procedures import Pause
-from kvbus.errors import ClientError, TooLarge, Unauthorized, WrongType
+from kvbus.errors import ClientError, QuotaExceeded, TooLarge, Unauthorized, WrongType
 from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
@@ -72,6 +72,8 @@ def error_reply(error: ClientError, *, is_write: bool) -> RedisError:
         return RedisError(f"the cluster is unavailable, and nothing was written ({error.message})", "TRYAGAIN")
     if isinstance(error, WrongType):
         return wrong_type()
+    if isinstance(error, QuotaExceeded):
+        return RedisError(error.message, "OOM")
     if isinstance(error, TooLarge):
         return RedisError(error.message, kind="request_size")
     return RedisError(error.message, "NOPERM" if isinstance(error, Unauthorized) else "ERR")

@@ -97,9 +97,11 @@ const keyspaceTable = (cluster) =>
     cluster.keyspaces.map(({ name, mode, guarantees }) => [name, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), ...guarantees]));
 
 const loadTable = (cluster) =>
-  table([["Keyspace"], ["Ops/s", "number"], ["Refused/s", "number"], ["Received/s", "number minor"], ["Sent/s", "number minor"], ["Stored", "number"]],
+  table([["Keyspace"], ["Ops/s", "number"], ["Refused/s", "number"], ["Received/s", "number minor"], ["Sent/s", "number minor"], ["Stored", "number"],
+    ["Largest node", "number minor"], ["Quota", "number"]],
     cluster.keyspace_loads.map((load) => [load.name, count(load.ops_per_second), count(load.refused_per_second),
-      size(load.received_bytes_per_second), size(load.sent_bytes_per_second), size(load.stored_bytes)]));
+      size(load.received_bytes_per_second), size(load.sent_bytes_per_second), size(load.stored_bytes),
+      size(load.largest_node_bytes), size(load.quota_bytes)]));
 
 export function show(cluster) {
   render(byId("tiles"), tiles(cluster));

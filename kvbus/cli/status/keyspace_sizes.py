@@ -1,0 +1,60 @@
+"""The sizes of the keyspaces in the members' statistics, and the warnings about their quotas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple, cast
+
+from kvbus.cli.output import size_text
+from kvbus.cli.status.survey import Survey
+from kvbus.core.metrics import stat_name
+
+SIZE_HEADINGS = ("stored", "largest node", "quota")
+_MAX_QUOTA_USAGE = 0.8
+"""The same threshold as in the alert KvbusQuotaFilling."""
+
+
+class KeyspaceSize(NamedTuple):
+    """The size of a keyspace on each node that reports one, and its quota, which is 0 if it has none."""
+
+    by_node: Mapping[str, int]
+    quota_bytes: int
+
+    def as_map(self) -> dict[str, object]:
+        """Return the fields for JSON. Both are None if no node reports a size."""
+        sizes = self.by_node.values()
+        return {"stored_bytes": sum(sizes) if sizes else None, "largest_node_bytes": max(sizes, default=None)}
+
+    def cells(self) -> list[str]:
+        """Return the cells below ``SIZE_HEADINGS``."""
+        sizes = self.by_node.values()
+        stored = [size_text(sum(sizes)), size_text(max(sizes))] if sizes else ["–", "–"]
+        return [*stored, size_text(self.quota_bytes) if self.quota_bytes else "none"]
+
+
+def keyspace_size(survey: Survey, name: str, settings: Mapping[str, object]) -> KeyspaceSize:
+    """Return the size of the keyspace ``name``, which has these settings in a reply to ``hello``."""
+    stat = stat_name(name, "stored_kib")
+    by_node = {node: report.stats[stat] << 10 for node, report in survey.reports.items() if stat in report.stats}
+    return KeyspaceSize(by_node, cast("int", settings.get("quota_bytes", 0)))
+
+
+def quota_warnings(survey: Survey) -> Iterator[str]:
+    """Warn about the keyspaces that are near their quotas or above them. The cluster is still healthy."""
+    for name, settings in cast("Mapping[str, Mapping[str, object]]", survey.hello.get("keyspaces", {})).items():
+        by_node, quota_bytes = keyspace_size(survey, name, settings)
+        if not quota_bytes:
+            continue
+        stat = stat_name(name, "quota_kib")
+        if lacking := [node for node, report in survey.reports.items() if report.stats and stat not in report.stats]:
+            yield (
+                f"the quota of keyspace {name} is not enforced on {', '.join(lacking)}; check the version, the storage "
+                "engine and the configuration file there"
+            )
+        size_bytes, node = max(((size, node) for node, size in by_node.items() if node not in lacking), default=(0, ""))
+        if size_bytes > quota_bytes * _MAX_QUOTA_USAGE:
+            effect = "so it refuses new data" if size_bytes > quota_bytes else "and refuses new data above 100%"
+            yield (
+                f"keyspace {name} uses {size_bytes / quota_bytes:.0%} of its quota of {size_text(quota_bytes)} on "
+                f"{node}, {effect}; delete keys, or run kvbus keyspace set {name} --quota SIZE"
+            )
