@@ -26,6 +26,13 @@ def started(world: World, injector: FaultInjector) -> Verdict:
     return verdict_of("recovery", injector.recovery_failures, "every node recovered from its disk", len(world.names))
 
 
+def no_false_loss(world: World) -> Verdict:
+    """Check that the cluster has recorded no loss. Call this only if the faults have spared a majority."""
+    losses = world.topology.state.losses
+    violations = [f"the cluster recorded a loss in epoch {losses.epoch}: {losses}"] if losses.epoch else []
+    return verdict_of("losses", violations, "the cluster recorded no loss", 1)
+
+
 def settled(world: World) -> Verdict:
     """Check that no node still has operations in flight after the clients have finished."""
     in_flight = {

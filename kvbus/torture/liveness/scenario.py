@@ -56,7 +56,8 @@ class LivenessScenario:
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the results of the checks."""
-        return (invariants.started(self._world, self._operator.injector), *self._verdicts)
+        started = invariants.started(self._world, self._operator.injector)
+        return (started, invariants.no_false_loss(self._world), *self._verdicts)
 
     def run(self) -> None:
         """Run the plan, apply the remedy and read all keys."""

@@ -276,6 +276,7 @@ class SwarmScenario:
         if self._recovery_failure or self._has_destroyed_cp_writes or not verdicts[-1].passed:
             return tuple(verdicts)
         verdicts += [
+            invariants.no_false_loss(self._world),
             invariants.expected_errors(operations, self._errors),
             invariants.final_reads(operations),
             invariants.settled(self._world),

@@ -46,6 +46,10 @@ class ForkDetector:
         Raises:
             DivergenceError: A majority of the group has contradicted this node, in this group or in others.
         """
+        loss = self._context.topology.state.losses.groups.get(group.group_id)
+        if loss is not None and min(report.term, group.log.last_term) < loss.term:
+            # The topology has decided how the group continues, so :mod:`.loss_guard` judges the logs from before.
+            return
         if _contradicts(report, group):
             self._contradicting |= 1 << peer
             voters = mask_of(self._context.topology.raft_voters[group.group_id])
