@@ -66,6 +66,14 @@ def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
     return not hello.joined and known.incarnation - hello.incarnation > MAX_INCARNATIONS_AHEAD
 
 
+def _has_lost_data(hello: Hello, known: KnownPeer) -> bool:
+    """Return whether the sender has started from another data directory or an old copy since this node last saw it."""
+    if not hello.rebuilt_in <= known.incarnation < hello.incarnation:
+        # The sender has not restarted, or it has finished a rebuild that has repaired any loss that this node can see.
+        return False
+    return known.node_id != hello.node_id or not hello.joined or 0 < hello.copy_of < known.incarnation
+
+
 class Handshake:
     """Checks peers' hellos against this node's own hello and its stored knowledge of the peers.
 
@@ -231,6 +239,29 @@ class Handshake:
 
         ``is_linked`` says that this node's own link to the address of the member ``hello.name`` is up.
         """
+        refusal = (
+            self._refuse_wrong_address(hello)
+            or self._refuse_other_lineage(hello)
+            or self._refuse_late_adoption(hello)
+            or self._refuse_foreign_directory(hello)
+            or self._refuse_while_diverged()
+            or (self._refuse_second_process(hello) if is_linked else None)
+        )
+        if refusal:
+            return refusal
+        # The sender belongs to this cluster, so its memory of this node counts even if it is refused below.
+        self._check_own_history(hello)
+        self._check_new_directory(hello)
+        if refusal := self._refuse_while_restarting() or self._refuse_non_member(hello):
+            return refusal
+        self._claimed_features[hello.name] = hello.features
+        if refusal := self._refuse_incompatible_member(hello) or self._refuse_used_incarnation(hello):
+            return refusal
+        self._record_peer(hello)
+        return None
+
+    def _refuse_wrong_address(self, hello: Hello) -> Refusal | None:
+        """Refuse a hello that is meant for another protocol version, cluster or member."""
         local = self._local_hello
         if hello.version != PEER_PROTOCOL_VERSION:
             return Refusal(
@@ -243,59 +274,103 @@ class Handshake:
             )
         if hello.to not in ("", local.name):
             return Refusal(f"this is {local.name}, not {hello.to}; correct the address of {hello.to}")
-        if self._is_other_lineage(hello):
-            return Refusal(
-                f"{hello.name} and {local.name} were not adopted with the same token, so they belong to different "
-                "copies of the cluster; run kvbus adopt with one token on all nodes of a copy, and check the member "
-                "addresses",
-                is_foreign=True,
-            )
-        if refusal := self._refuse_late_adoption(hello):
-            return refusal
-        is_ahead = self._is_ahead(hello)
-        has_left = hello.name in self._members and not (self._is_member(hello.name) or is_ahead)
-        if self._is_foreign(hello) and not has_left:
-            return Refusal(
-                f"the data directory of {hello.name} belongs to another cluster than that of {local.name}, although "
-                f"both are named {local.cluster!r}; check the data directories and the member addresses",
-                is_foreign=True,
-            )
-        if self._is_diverged:
-            return Refusal(
-                f"the CP data of {local.name} has diverged from the cluster's; see the log of {local.name}",
-                is_diverged=True,
-            )
+        return None
+
+    def _refuse_other_lineage(self, hello: Hello) -> Refusal | None:
+        """Keep an adopted copy of a cluster apart from its original, and from other copies."""
+        if not self._is_other_lineage(hello):
+            return None
+        return Refusal(
+            f"{hello.name} and {self._local_hello.name} were not adopted with the same token, so they belong to "
+            "different copies of the cluster; run kvbus adopt with one token on all nodes of a copy, and check the "
+            "member addresses",
+            is_foreign=True,
+        )
+
+    def _refuse_late_adoption(self, hello: Hello) -> Refusal | None:
+        """Refuse a data directory that was adopted after the cluster had completed its adoption.
+
+        Such a directory may hold the history that the restore has undone. A directory that has taken part only lacks
+        the last document, and this node has seen one of its starts.
+        """
+        is_restored = hello.joined and (hello.copy_of > 0 or hello.epoch > FIRST_EPOCH)
+        is_complete = self._topology is not None and self._topology.state.lineage == hello.lineage
+        if not (hello.adopting_starts and is_restored and is_complete):
+            return None
+        if self._is_member(hello.name):
+            if (seen := self.rollbacks.peers.get(hello.name)) is None:
+                return Refusal(f"{hello.name} has yet to learn from another member that the adoption is complete")
+            if seen.start_id in hello.adopting_starts:
+                return None
+        return Refusal(
+            f"the cluster has completed its adoption without this data directory of {hello.name}, which may hold what "
+            f"the restore has undone; start {hello.name} with an empty one and [cluster] join",
+            fences=True,
+        )
+
+    def _refuse_foreign_directory(self, hello: Hello) -> Refusal | None:
+        """Refuse a node of another cluster that has the same name. A former member is told that it has left instead."""
+        local = self._local_hello
+        if not self._is_foreign(hello) or self._has_left(hello):
+            return None
+        return Refusal(
+            f"the data directory of {hello.name} belongs to another cluster than that of {local.name}, although "
+            f"both are named {local.cluster!r}; check the data directories and the member addresses",
+            is_foreign=True,
+        )
+
+    def _refuse_while_diverged(self) -> Refusal | None:
+        """Stay apart from all peers if the cluster has replaced committed CP writes of this node."""
+        name = self._local_hello.name
+        if not self._is_diverged:
+            return None
+        return Refusal(
+            f"the CP data of {name} has diverged from the cluster's; see the log of {name}", is_diverged=True
+        )
+
+    def _refuse_second_process(self, hello: Hello) -> Refusal | None:
+        """Refuse a clone of a member whose own process is still running at the member's address."""
         known = self.known_peers.get(hello.name)
-        is_replaced = known is not None and known.node_id != hello.node_id and hello.node_id in self.former_ids
-        if is_linked and not has_left and known is not None and self._is_second_process(hello, known):
-            return Refusal(
-                f"{hello.name} is already running at the member's address; stop this process, and use kvbus adopt to "
-                "run a copy of the cluster",
-                fences=True,
-                has_left=is_replaced and not hello.copy_of,
-            )
-        self._check_own_history(hello)
-        self._check_new_directory(hello)
-        if self.must_restart:
-            purpose = "with higher version numbers" if self.min_incarnation else "in order to join the cluster"
-            return Refusal(f"{local.name} is restarting {purpose}")
-        if is_ahead and not self._is_member(hello.name):
-            advice = f"; if none of its known members remain, start {local.name} empty and with [cluster] join"
+        if known is None or self._has_left(hello) or not self._is_second_process(hello, known):
+            return None
+        return Refusal(
+            f"{hello.name} is already running at the member's address; stop this process, and use kvbus adopt to "
+            "run a copy of the cluster",
+            fences=True,
+            has_left=self._was_replaced(hello, known) and not hello.copy_of,
+        )
+
+    def _refuse_while_restarting(self) -> Refusal | None:
+        """Accept no peer under an incarnation or a topology that this node has found to be unusable."""
+        if not self.must_restart:
+            return None
+        purpose = "with higher version numbers" if self.min_incarnation else "in order to join the cluster"
+        return Refusal(f"{self._local_hello.name} is restarting {purpose}")
+
+    def _refuse_non_member(self, hello: Hello) -> Refusal | None:
+        """Refuse a node that is not yet, never was, or is no longer another member in this node's topology."""
+        name = self._local_hello.name
+        if self._is_ahead(hello) and not self._is_member(hello.name):
+            advice = f"; if none of its known members remain, start {name} empty and with [cluster] join"
             is_alone = not (self._met or self._is_adopting() or len(self._members) == 1)
             return Refusal(
-                f"{hello.name} joined in a topology that {local.name} has not received yet{advice if is_alone else ''}",
+                f"{hello.name} joined in a topology that {name} has not received yet{advice if is_alone else ''}",
                 is_outdated=True,
             )
-        if hello.name not in self._members or hello.name == local.name:
+        if hello.name not in self._members or hello.name == name:
             return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")
-        if has_left:
+        if self._has_left(hello):
             return Refusal(
                 f"{hello.name} is no longer a member; let it join again with an empty data directory",
                 fences=True,
                 has_left=True,
             )
-        self._claimed_features[hello.name] = hello.features
-        have_met = hello.knows == local.node_id or (known is not None and known.node_id == hello.node_id)
+        return None
+
+    def _refuse_incompatible_member(self, hello: Hello) -> Refusal | None:
+        """Refuse a member whose configuration conflicts with this node's, or that lacks a feature in use."""
+        known = self.known_peers.get(hello.name)
+        have_met = hello.knows == self._local_hello.node_id or (known is not None and known.node_id == hello.node_id)
         # A node with a new data directory must not stop a member from serving.
         fences = have_met and self.joined
         if conflict := self._find_conflict(hello):
@@ -304,39 +379,46 @@ class Handshake:
         if missing := [feature for feature in needed if feature not in hello.features]:
             lacks = f"{hello.name} lacks ({', '.join(missing)})"
             return Refusal(f"the cluster uses features that {lacks}; {how_to_get(missing)} there", fences=fences)
-        if known is not None and _has_other_clock(hello, known):
+        return None
+
+    def _refuse_used_incarnation(self, hello: Hello) -> Refusal | None:
+        """Refuse a member that could reuse the version numbers of one of its other starts."""
+        if (known := self.known_peers.get(hello.name)) is None:
+            return None
+        if _has_other_clock(hello, known):
             return Refusal(
                 f"{hello.name} has a new or restored data directory, and its clock is far behind that of an earlier "
                 "start; it must restart, and will then continue with higher version numbers",
                 fences=True,
                 min_incarnation=known.incarnation + MAX_INCARNATIONS_AHEAD,
             )
-        if known is not None and known.node_id != hello.node_id and known.incarnation >= hello.incarnation:
+        if known.node_id != hello.node_id and known.incarnation >= hello.incarnation:
             if not hello.joined:
                 seconds = (known.incarnation - hello.incarnation + 1) * INCARNATION_SECONDS
                 return Refusal(
                     f"{hello.name} has a new data directory too soon after its last start, and restarts by itself when "
-                    f"{local.name} reaches it; with version 0.7 or earlier, start it again in {seconds} s",
+                    f"{self._local_hello.name} reaches it; with version 0.7 or earlier, start it again in {seconds} s",
                     fences=True,
                 )
             return Refusal(
                 f"{hello.name} was started with another data directory since; start it with an empty one, which the "
                 "other nodes will rebuild, or with a copy of this one",
                 fences=True,
-                has_left=is_replaced,
+                has_left=self._was_replaced(hello, known),
             )
-        if known is not None and known.incarnation > hello.incarnation:
+        if known.incarnation > hello.incarnation:
             return Refusal(
                 f"{hello.name} has restarted since the start that its data directory records; if two processes run "
                 "under this name, stop the older one",
                 fences=True,
             )
-        # Check for a replaced directory, unless the peer has finished a rebuild since this node last saw it start. That
-        # rebuild has already repaired any loss that this node could detect.
-        if known is not None and hello.rebuilt_in <= known.incarnation < hello.incarnation:
-            is_old_copy = 0 < hello.copy_of < known.incarnation
-            if known.node_id != hello.node_id or not hello.joined or is_old_copy:
-                self._replaced[hello.name] = hello.incarnation
+        return None
+
+    def _record_peer(self, hello: Hello) -> None:
+        """Remember the sender of an accepted hello."""
+        known = self.known_peers.get(hello.name)
+        if known is not None and _has_lost_data(hello, known):
+            self._replaced[hello.name] = hello.incarnation
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         if replaced:
             self.rollbacks.peers.pop(hello.name, None)
@@ -348,7 +430,14 @@ class Handshake:
             self.lineage, self.has_unsaved_state = hello.lineage, True
         self._met[hello.name] = hello.is_unchanged
         self._record_meetings()
-        return None
+
+    def _has_left(self, hello: Hello) -> bool:
+        """Return whether the sender is a former member. With a newer topology, it may have joined again."""
+        return hello.name in self._members and not (self._is_member(hello.name) or self._is_ahead(hello))
+
+    def _was_replaced(self, hello: Hello, known: KnownPeer) -> bool:
+        """Return whether another data directory has taken the place of the sender's."""
+        return known.node_id != hello.node_id and hello.node_id in self.former_ids
 
     def _record_meetings(self) -> None:
         """Record what follows once this process has accepted every other member."""
@@ -375,27 +464,6 @@ class Handshake:
         own_ids = {self._local_hello.node_id, *self.former_ids, *(each.node_id for each in self.known_peers.values())}
         ids = (hello.node_id, hello.knows, *hello.former_ids)
         return any(translate_id(each, hello.lineage, self.lineage) in own_ids for each in ids)
-
-    def _refuse_late_adoption(self, hello: Hello) -> Refusal | None:
-        """Refuse a data directory that was adopted after the cluster had completed its adoption.
-
-        Such a directory may hold the history that the restore has undone. A directory that has taken part only lacks
-        the last document, and this node has seen one of its starts.
-        """
-        is_restored = hello.joined and (hello.copy_of > 0 or hello.epoch > FIRST_EPOCH)
-        is_complete = self._topology is not None and self._topology.state.lineage == hello.lineage
-        if not (hello.adopting_starts and is_restored and is_complete):
-            return None
-        if self._is_member(hello.name):
-            if (seen := self.rollbacks.peers.get(hello.name)) is None:
-                return Refusal(f"{hello.name} has yet to learn from another member that the adoption is complete")
-            if seen.start_id in hello.adopting_starts:
-                return None
-        return Refusal(
-            f"the cluster has completed its adoption without this data directory of {hello.name}, which may hold what "
-            f"the restore has undone; start {hello.name} with an empty one and [cluster] join",
-            fences=True,
-        )
 
     def check_welcome(self, hello: Hello) -> Refusal | None:
         """Check the hello in a WELCOME like any other, and remember the position of an accepted peer.

@@ -1,13 +1,25 @@
 """What ``node.json`` remembers, and what each kind of start does with it."""
 
-from dataclasses import fields
+import json
+from dataclasses import fields, replace
+
+import pytest
 
 from kvbus.cluster.rollback_detector import Position
-from kvbus.node.identity import IdentityFile, NodeIdentity
+from kvbus.errors import ConfigError
+from kvbus.node.identity import IDENTITY_NAME, IdentityFile, NodeIdentity
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.handshake import KnownPeer
+from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
+from tests.unit.wire.greetings import OWN
 
+CLOCK, AHEAD = 1000, MAX_INCARNATIONS_AHEAD
+"""The incarnation that the clock gives, and the most that a node with a correct clock can be ahead of it."""
+WALL_MS = 1_735_689_600_000 + CLOCK * INCARNATION_SECONDS * 1000
+MEMBER = NodeIdentity(
+    cluster="c", name="n1", layout="three", node_id="id1", incarnation=10, joined=True, epoch_range_start=8,
+    shutdown_lsn=7, starts=(Position(10, 1, 5),), rebuilt_in=4, has_met_founders=True,
+)  # fmt: skip
 EVERYTHING = NodeIdentity(
     cluster="c", name="n1", layout="three", node_id="id1", incarnation=9, stamp="s", epoch_range_start=8,
     shutdown_lsn=7, known_peers={"n2": KnownPeer("id2", 6, ("feature",))}, joined=True, is_rebuilding=True, copy_of=5,
@@ -23,3 +35,78 @@ def test_every_field_survives_a_restart():
     disk = MemoryDisk()
     IdentityFile(disk, "data").save(EVERYTHING)
     assert IdentityFile(disk, "data").read() == EVERYTHING
+
+
+def test_file_of_a_later_format_is_refused():
+    disk = MemoryDisk()
+    disk.replace(IDENTITY_NAME, json.dumps({"format": 3}).encode())
+    with pytest.raises(ConfigError, match="upgrade kvbus"):
+        IdentityFile(disk, "data").read()
+
+
+def start(layout="three", **stored):
+    file = IdentityFile(MemoryDisk(), "data")
+    file.save(replace(MEMBER, **stored))
+    return file.start("c", "n1", layout, WALL_MS)
+
+
+@pytest.mark.parametrize(
+    ("stored", "incarnation", "copy_of"),
+    [
+        ({}, 11, 0),
+        # A peer has seen a later start of this directory, so the directory is an image.
+        ({"min_incarnation": 20, "copy_of": 10}, CLOCK, 10),
+        ({"min_incarnation": 5000, "copy_of": 10}, 5000, 10),
+        # The directory replaces one that was ahead of the clock.
+        ({"min_incarnation": 20}, CLOCK + AHEAD, 0),
+        ({"min_incarnation": 5000}, 5000, 0),
+        # The stamp shows that the files were copied.
+        ({"stamp": "original"}, CLOCK + AHEAD, 10),
+        ({"stamp": "original", "copy_of": 3}, CLOCK + AHEAD, 3),
+        ({"stamp": "original", "incarnation": 5000}, 5000 + AHEAD, 5000),
+    ],
+)
+def test_start_skips_every_incarnation_that_another_start_may_have_used(stored, incarnation, copy_of):
+    started = start(**stored)
+    assert (started.incarnation, started.copy_of, started.min_incarnation) == (incarnation, copy_of, 0)
+    assert started.epoch_range_start == (None if stored else MEMBER.epoch_range_start)
+    assert started.has_met_founders is not bool(copy_of)
+
+
+def test_only_a_directory_that_must_join_takes_a_new_layout():
+    assert start("four", must_join=True).layout == "four"
+    with pytest.raises(ConfigError, match="was created for three"):
+        start("four")
+
+
+@pytest.mark.parametrize(
+    ("stored", "lsn", "has_loss", "keeps_lease"),
+    [
+        ({}, 7, False, True),
+        ({}, 8, False, False),
+        ({}, 6, True, False),
+        ({"shutdown_lsn": 0}, 5, False, False),
+        ({"shutdown_lsn": 0}, 4, True, False),
+    ],
+)
+def test_log_that_ends_before_a_recorded_lsn_needs_a_rebuild(stored, lsn, has_loss, keeps_lease):
+    started = replace(MEMBER, **stored).with_start(2, lsn)
+    assert (bool(started.loss), started.is_rebuilding) == (has_loss, has_loss)
+    assert (started.epoch_range_start is not None) is keeps_lease
+
+
+@pytest.mark.parametrize(
+    ("was_required", "is_required", "joined", "must_join"),
+    [(False, False, False, False), (False, True, False, True), (True, False, False, True), (True, False, True, False)],
+)
+def test_directory_must_join_until_a_peer_has_accepted_it(was_required, is_required, joined, must_join):
+    handshake = Handshake(OWN, {}, {}, joined=joined)
+    handshake.must_join = is_required
+    assert replace(MEMBER, must_join=was_required).with_handshake_state(handshake).must_join is must_join
+
+
+@pytest.mark.parametrize(("required", "stored"), [(20, 20), (1 << 26, 0)])
+def test_required_incarnation_is_stored_unless_it_would_make_the_file_unreadable(required, stored):
+    handshake = Handshake(OWN, {}, {}, joined=False)
+    handshake.handle_min_incarnation(required)
+    assert MEMBER.with_handshake_state(handshake).min_incarnation == stored
