@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import itertools
 from array import array
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from kvbus.core.columns import pack_full_column
@@ -48,6 +48,24 @@ from kvbus_modes.ap.replica.store import Replica
 ANTI_ENTROPY_JOB = "repair"
 EXCHANGE_TASK, PARTITION_EXCHANGE_TASK, _HINT_REPLAY_TASK = "exchange", "partition exchange", "hand-off"
 _RESPONSE_TASK = "serving"
+
+
+def due_exchange(
+    tick: Tick, *, has_lower_id: bool, is_rebuilding: bool, has_reconnected: bool, is_remote: bool
+) -> WorkKind | None:
+    """Return the kind of the exchange that this node must start with a peer in this tick, or None if none is due.
+
+    The node with the lower short id initiates the exchange, and a rebuilding node always initiates one. A catch-up runs
+    as a transfer. A remote peer that has reconnected catches up later (see :mod:`cross_dc_pairs`).
+    """
+    if not (has_lower_id or is_rebuilding) or not (_is_repair_due(tick) or tick.is_rebuilding or has_reconnected):
+        return None
+    is_catch_up = is_rebuilding or REPAIR_NOW in tick.jobs or (has_reconnected and not is_remote)
+    return WorkKind.TRANSFER if is_catch_up else WorkKind.ANTI_ENTROPY
+
+
+def _is_repair_due(tick: Tick) -> bool:
+    return REPAIR_NOW in tick.jobs or ANTI_ENTROPY_JOB in tick.jobs
 
 
 class AntiEntropy:
@@ -113,55 +131,70 @@ class AntiEntropy:
         }
 
     def start_due_tasks(self, tick: Tick, out: Effects) -> None:
-        """Start exchanges with peers that have just reconnected, and with all peers when the repair job is due.
-
-        The node with the lower short id initiates the exchange. A rebuilding node always initiates one.
-        """
+        """Start the replays of hints and the exchanges that the events and jobs of ``tick`` call for."""
         self._replica.wall_ms = tick.wall_ms
         if ANTI_ENTROPY_JOB in tick.jobs:
             self.trees.expire_old(tick.now)
         if tick.is_rebuilding and not self._replica.is_rebuilding:
             self.restart_rebuild()
-        is_requested = REPAIR_NOW in tick.jobs
-        is_due = is_requested or ANTI_ENTROPY_JOB in tick.jobs
-        for peer, is_up in tick.links:
-            if not is_up:
-                self.reconciler.outage_ms.setdefault(peer, tick.wall_ms)
-        reconnected = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
-        for peer in reconnected:
-            if self._shared.get(peer):
-                self._replica.unreconciled_peers |= 1 << peer
-        for peer in self._hints.pending():
-            if peer not in self._shared:
-                # The peer was removed from the cluster and will never collect its hints.
-                self._hints.pop(peer)
-        # Replay hints to reconnected peers. When the repair job is due, replay hints to all peers, because a peer can
-        # also miss writes through backpressure while its link stays up.
-        urgent = [peer for peer in self._shared if self._hints.urgent >> peer & 1]
-        urgent = [peer for peer in urgent if peer not in self._background_tasks.peers(_HINT_REPLAY_TASK)]
+        self._record_link_changes(tick)
+        self._discard_hints_for_former_members()
         self._cross_dc_pairs.observe_hints(self._hints.received_frames, tick.now)
-        for peer in self._shared if is_due else (*reconnected, *urgent):
-            if self._links.writable() >> peer & 1 and (missed := self._hints.pop(peer)):
-                self._metrics.hint_replays_total += len(missed)
-                self._background_tasks.start(
-                    _HINT_REPLAY_TASK, peer, self._replay_hints(missed), out, kind=WorkKind.TRANSFER
-                )
-        is_rebuilding = self._replica.is_rebuilding
+        reconnected = dict.fromkeys(peer for peer, is_up in tick.links if is_up)
+        self._replay_due_hints(tick, reconnected, out)
         for peer in self._shared:
             if peer in reconnected:
                 self._cross_dc_pairs.reconnected(peer, tick.now)
             elif ANTI_ENTROPY_JOB in tick.jobs:
                 self._cross_dc_pairs.begin_round(peer)
-            if (peer > self._me or is_rebuilding) and (is_due or tick.is_rebuilding or peer in reconnected):
-                is_catch_up = (
-                    is_rebuilding or is_requested or (peer in reconnected and not self._cross_dc_pairs.is_remote(peer))
+            kind = due_exchange(
+                tick,
+                has_lower_id=self._me < peer,
+                is_rebuilding=self._replica.is_rebuilding,
+                has_reconnected=peer in reconnected,
+                is_remote=self._cross_dc_pairs.is_remote(peer),
+            )
+            if kind is not None:
+                self.exchange(peer, out, kind=kind)
+            if tick.repairs:
+                self._exchange_partitions(peer, tick.repairs, out)
+
+    def _record_link_changes(self, tick: Tick) -> None:
+        for peer, is_up in tick.links:
+            if not is_up:
+                self.reconciler.outage_ms.setdefault(peer, tick.wall_ms)
+            elif self._shared.get(peer):
+                self._replica.unreconciled_peers |= 1 << peer
+
+    def _discard_hints_for_former_members(self) -> None:
+        for peer in self._hints.pending():
+            if peer not in self._shared:
+                self._hints.pop(peer)
+
+    def _replay_due_hints(self, tick: Tick, reconnected: Iterable[NodeIndex], out: Effects) -> None:
+        """Replay the hints for the peers that have reconnected, and those that are urgent.
+
+        When a repair is due, all peers get their hints, because a peer can also miss writes through backpressure while
+        its link stays up.
+        """
+        urgent = [peer for peer in self._shared if self._hints.urgent >> peer & 1]
+        urgent = [peer for peer in urgent if peer not in self._background_tasks.peers(_HINT_REPLAY_TASK)]
+        for peer in self._shared if _is_repair_due(tick) else (*reconnected, *urgent):
+            if self._links.writable() >> peer & 1 and (missed := self._hints.pop(peer)):
+                self._metrics.hint_replays_total += len(missed)
+                self._background_tasks.start(
+                    _HINT_REPLAY_TASK, peer, self._replay_hints(missed), out, kind=WorkKind.TRANSFER
                 )
-                self.exchange(peer, out, kind=WorkKind.TRANSFER if is_catch_up else WorkKind.ANTI_ENTROPY)
-            for partition in () if self._replica.stale_before else tick.repairs:
-                if peer > self._me and partition in self._shared[peer] and self._links.reachable() >> peer & 1:
-                    self._background_tasks.start(
-                        PARTITION_EXCHANGE_TASK, peer, self._exchange_one(peer, partition), out, kind=WorkKind.TRANSFER
-                    )
+
+    def _exchange_partitions(self, peer: NodeIndex, partitions: Iterable[int], out: Effects) -> None:
+        """Start an exchange of each of these partitions that this node shares with a peer of a higher short id."""
+        if self._replica.stale_before or peer < self._me or not self._links.reachable() >> peer & 1:
+            return
+        for partition in partitions:
+            if partition in self._shared[peer]:
+                self._background_tasks.start(
+                    PARTITION_EXCHANGE_TASK, peer, self._exchange_one(peer, partition), out, kind=WorkKind.TRANSFER
+                )
 
     def restart_rebuild(self) -> None:
         """Begin a rebuild, in which only new exchanges count."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import inf
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Draft, Edit, Increment, Result, Touch, Write
@@ -33,6 +33,33 @@ class WriteContext(NamedTuple):
     expiry_ms: int | None = None
     clock_uncertainty_ms: int = 0
     collection_bytes: int = MAX_COLLECTION_BYTES
+
+
+_EntryKey: TypeAlias = tuple[bytes, Dot]
+"""The name of an entry, and the dot of the write that added it."""
+
+
+class _OwnVersion(NamedTuple):
+    """The version whose removals are repeated.
+
+    ``entries`` holds the entries that it added, and ``surviving`` names those that no other write has removed since.
+    """
+
+    dot: Dot
+    state: State
+    entries: Mapping[bytes, Entry]
+    surviving: Sequence[bytes]
+
+    @property
+    def is_replaced(self) -> bool:
+        return bool(self.entries) and not self.surviving
+
+
+class _Removal(NamedTuple):
+    """The entries that a repeat removes, and the highest timestamp among those that each own entry replaces."""
+
+    entries: Sequence[_EntryKey]
+    rivals: Mapping[bytes, int]
 
 
 def apply_writes(
@@ -160,55 +187,79 @@ def repeat_removals(
     if other_siblings or _must_keep_expired(record, writes, context):
         # A repeat replaces all siblings, including those that only look expired.
         return None, list(results)
-    dot, written = sibling.dot, decode(sibling)
     state, reported_state = fold(record, context.wall_ms), fold(reported, context.wall_ms)
-    written_entries = {name: entry for (name, each), entry in written.entries.items() if each == dot}
-    surviving = {name: entry for name, entry in written_entries.items() if (name, dot) in state.entries}
-    missed = [key for key in reported_state.entries if key[1] != dot and key in state.entries]
+    own = _own_version(sibling, state)
+    missed = [key for key in reported_state.entries if key[1] != own.dot and key in state.entries]
     results = [_corrected(*pair, missed, state) for pair in zip(writes, results, strict=True)]
     if any(isinstance(each, TypedValue) for each in writes):
-        if written_entries and not surviving:
-            # A newer write has replaced the put. Increments have no timestamps, so they may be newer too.
-            missed, has_missed_increments = _predecessors(reported, dot, written_entries, missed), False
-        else:
-            has_missed_increments = _raise_floors(state, reported_state, dot)
-        if not (has_missed_increments or missed):
+        removal = _removal_by_put(own, missed, reported, state)
+        # Increments have no timestamps, so those beside a replaced put may be newer than the put.
+        has_missed_increments = not own.is_replaced and _raise_floors(state, reported_state, own.dot)
+        if not (removal.entries or has_missed_increments):
             return None, results
-        rivals = dict.fromkeys(surviving, max(state.entries[key].timestamp for key in missed)) if missed else {}
         # The TTL of the removed state must not apply to the state that remains.
-        local = written if surviving else fold(current, context.wall_ms)
+        local = own.state if own.surviving else fold(current, context.wall_ms)
         if local.exists:
             state.expiry_ms = local.expiry_ms
     else:
-        names = {name: None for each in writes if isinstance(each, Edit) for name in _edited(each)}
-        # An added member replaces nothing, because all entries of a member are equal.
-        replacing = {name: None for name in surviving if name[:1] == FIELD}
-        replaced = {
-            name: entry for name, entry in written_entries.items() if name[:1] == FIELD and name not in surviving
-        }
-        older = [key for key in _predecessors(reported, dot, replaced, missed) if key[0] in replaced]
-        missed = [
-            key for key in missed if key[0] in names and (key[0] in replacing or key[0] not in written_entries)
-        ] + older
-        rivals = dict(sorted((key[0], state.entries[key].timestamp) for key in missed if key[0] in replacing))
+        removal = _removal_by_edits(writes, own, missed, reported, state)
         is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
-        if not (missed or is_touched):
+        if not (removal.entries or is_touched):
             return None, results
         if context.expiry_ms is not None:
             state.expiry_ms = context.expiry_ms
-    new = {
-        name: Entry(rival + 1, written_entries[name].value)
-        for name, rival in rivals.items()
-        if rival >= written_entries[name].timestamp
-    }
-    for key in (*missed, *[(name, dot) for name in new]):
+    new = _outranking_entries(own, removal.rivals)
+    for key in (*removal.entries, *[(name, own.dot) for name in new]):
         del state.entries[key]
     return write(record, state, new, None, context.lease, context.timestamp, context.wall_ms), results
 
 
+def _own_version(sibling: Sibling, state: State) -> _OwnVersion:
+    written = decode(sibling)
+    entries = {name: entry for (name, dot), entry in written.entries.items() if dot == sibling.dot}
+    return _OwnVersion(
+        sibling.dot, written, entries, [name for name in entries if (name, sibling.dot) in state.entries]
+    )
+
+
+def _removal_by_put(own: _OwnVersion, missed: Sequence[_EntryKey], reported: bytes, state: State) -> _Removal:
+    """A put or a delete removes every missed entry. A put that a newer write has replaced removes only older ones."""
+    if own.is_replaced:
+        return _Removal(_predecessors(reported, own.dot, own.entries, missed), {})
+    rivals = dict.fromkeys(own.surviving, max(state.entries[key].timestamp for key in missed)) if missed else {}
+    return _Removal(missed, rivals)
+
+
+def _removal_by_edits(
+    writes: Sequence[Write], own: _OwnVersion, missed: Sequence[_EntryKey], reported: bytes, state: State
+) -> _Removal:
+    """An edit removes the missed entries of the names that it removes and of the fields that it sets.
+
+    An added member replaces nothing, because all entries of a member are equal. A field that a newer write has replaced
+    removes only older entries.
+    """
+    removed = {name for each in writes if isinstance(each, Edit) for name in _edited(each) if name not in own.entries}
+    replacing = {name for name in own.surviving if name[:1] == FIELD}
+    replaced = {name: entry for name, entry in own.entries.items() if name[:1] == FIELD and name not in replacing}
+    entries = [key for key in missed if key[0] in removed or key[0] in replacing]
+    entries += [key for key in _predecessors(reported, own.dot, replaced, missed) if key[0] in replaced]
+    # The sort leaves the highest timestamp of each field.
+    rivals = dict(sorted((key[0], state.entries[key].timestamp) for key in entries if key[0] in replacing))
+    return _Removal(entries, rivals)
+
+
+def _outranking_entries(own: _OwnVersion, rivals: Mapping[bytes, int]) -> dict[bytes, Entry]:
+    """Return the entries to write again, because their timestamps are not above those of the entries they replace."""
+    return {
+        name: Entry(rival + 1, own.entries[name].value)
+        for name, rival in rivals.items()
+        if rival >= own.entries[name].timestamp
+    }
+
+
 def _predecessors(
-    reported: bytes, dot: Dot, replaced: Mapping[bytes, Entry], missed: Sequence[tuple[bytes, Dot]]
-) -> list[tuple[bytes, Dot]]:
+    reported: bytes, dot: Dot, replaced: Mapping[bytes, Entry], missed: Sequence[_EntryKey]
+) -> list[_EntryKey]:
     """Return those of ``missed`` that were written before the entries ``replaced``, which have the dot ``dot``.
 
     Such an entry has a lower timestamp, and it is in a sibling that has not removed any of ``replaced``. An added
@@ -217,7 +268,7 @@ def _predecessors(
     if not (replaced and missed):
         return []
     timestamp = min(entry.timestamp for entry in replaced.values())
-    older: dict[tuple[bytes, Dot], Entry] = {}
+    older: dict[_EntryKey, Entry] = {}
     for sibling in decode_record(reported):
         entries = decode(sibling).entries
         if not sibling.context.contains(dot) or all((name, dot) in entries for name in replaced):
@@ -241,7 +292,7 @@ def _raise_floors(state: State, reported_state: State, dot: Dot) -> bool:
     return bool(raised)
 
 
-def _corrected(each: Write, result: Result, missed: Sequence[tuple[bytes, Dot]], state: State) -> Result:
+def _corrected(each: Write, result: Result, missed: Sequence[_EntryKey], state: State) -> Result:
     """Return a better estimate of a write's result, given the entries that its coordinator had missed."""
     if isinstance(each, Touch):
         return Result(int(result.number or state.exists))
