@@ -30,6 +30,7 @@ from kvbus.node.digests import replica_digests
 from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin
+from kvbus.sim.chosen_documents import ChosenDocuments
 from kvbus.sim.client import ClientShell, SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.handshakes import PeerHandshakes
@@ -123,6 +124,7 @@ class World:
         self.processes: dict[str, Process] = {}
         self._process_of: dict[int, Process] = {}
         self._handshakes = PeerHandshakes(self._process_of, self.log_event)
+        self._chosen_documents = ChosenDocuments(lambda name: self.processes[name].is_up)
         self._find_mode = find_mode
         self._process_class = process_class or (SlowProcess if slow_cpus else Process)
         self._waited_ms = 0
@@ -176,6 +178,7 @@ class World:
         if process.is_up:
             raise ConfigError(f"{name} is up; kill or stop it before you start it")
         process.start()
+        self._chosen_documents.forget_lost(name, process.topology.state)
         self.log_event(name, "started")
         self.network.attach(process.index)
         if process.topology.state.awaits_adoption(process.directory.identity.lineage):
@@ -697,6 +700,7 @@ class World:
         return process
 
     def _on_topology_change(self, process: Process) -> None:
+        self._chosen_documents.record(process.config.name, process.topology.state)
         self.topology_changed_at = self.timeline.now
         process.assembly.handshake.topology_changed()
         if process.assembly.handshake.has_unsaved_state:
