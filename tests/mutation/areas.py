@@ -62,19 +62,14 @@ AREAS = {
     ),
     "storage": Area(
         files=_in("storage/kvbus_storage", "log/commit_log log/recovery lsm/manifest lsm/opening"),
-        tests=(
-            *_in("unit/storage", "test_background_sync test_carried_entries test_commit_log test_commits"),
-            *_in("unit/storage", "test_failed_fsync test_first_start test_log_base_errors test_lsm_corruption"),
-            *_in("unit/storage", "test_lsm_crash test_lsm_full_disk test_lsm_resource_limits test_lsm_segment_reuse"),
-            *_in("unit/storage", "test_manifest test_raft_log test_references test_truncated_segments"),
-        ),
+        tests=("unit/storage",),
     ),
     "identity": Area(
         files=("kvbus/node/identity.py", "kvbus/wire/handshake.py", "kvbus/core/authorization.py"),
         tests=(
-            *_in("unit/node", "test_adoption test_data_directory test_identity test_node"),
+            *_in("unit/node", "test_adoption test_data_directory test_identity test_identity_fields test_node"),
             "unit/core/test_authorization.py",
-            "unit/wire/test_handshake.py",
+            *_in("unit/wire", "test_handshake test_handshake_rules"),
             *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
         ),
     ),
@@ -82,7 +77,7 @@ AREAS = {
         files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
         tests=(
             *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
-            *_in("unit/client", "test_overload_retries test_per_key_order test_state_machine"),
+            *_in("unit/client", "test_lock_reuse test_overload_retries test_per_key_order test_state_machine"),
             *_in("sim/client", "test_lock test_lock_objects test_semaphores"),
         ),
     ),
