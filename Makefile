@@ -53,16 +53,31 @@ test-data: $(TOOLS)
 	@$(BIN)/kvbus torture --theme swarm --seeds 1-10
 	@$(BIN)/kvbus torture --theme liveness --seeds 4,7,12,38,82
 
-# Some of the slow tests measure time, so they run alone. The matrix takes too long for one worker.
-MATRIX := tests/sim/disks/test_full_disk_matrix.py
+# .ci/nightly runs each of these parts as a step of its own.
+NIGHTLY_PARTS := test-slow test-full-disks test-nightly-tier test-nightly-seeds
+.PHONY: $(NIGHTLY_PARTS)
 test-nightly: $(TOOLS)
+	@$(MAKE) --jobs=1 --keep-going $(NIGHTLY_PARTS)
+
+# Some of the slow tests measure time, so they run alone.
+test-slow: $(TOOLS)
 	@$(PYTEST) -m slow
+
+# The matrix takes too long for one worker.
+MATRIX := tests/sim/disks/test_full_disk_matrix.py
+test-full-disks: $(TOOLS)
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal $(MATRIX)
+
+test-nightly-tier: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) --ignore $(MATRIX) --tier nightly
-	@$(BIN)/kvbus torture --mode ap --seeds 26-60 --seconds 4
-	@$(BIN)/kvbus torture --mode cp --seeds 26-40 --seconds 4
-	@$(BIN)/kvbus torture --theme swarm --seeds 11-60
-	@$(BIN)/kvbus torture --theme liveness --seeds 1-60
+
+test-nightly-seeds: $(TOOLS)
+	@status=0; \
+	$(BIN)/kvbus torture --mode ap --seeds 26-60 --seconds 4 || status=1; \
+	$(BIN)/kvbus torture --mode cp --seeds 26-40 --seconds 4 || status=1; \
+	$(BIN)/kvbus torture --theme swarm --seeds 11-60 || status=1; \
+	$(BIN)/kvbus torture --theme liveness --seeds 1-60 || status=1; \
+	exit $$status
 
 test-live: $(TOOLS)
 	@$(PYTEST) $(PARALLEL) tests/live
