@@ -19,6 +19,9 @@ that document may be out of date. An invalid change is refused after one round, 
 A proposer that is preempted by a higher ballot retries after a random backoff. A proposer without a quorum retries
 after one second. An acceptor that cannot write to its disk does not vote, and the round continues without it.
 
+A proposer that is no acceptor, or cannot write to its disk, does not store its ballot and may use it again after a
+restart. That is safe because an acceptor promises each ballot only once, and no link repeats a frame to a later start.
+
 The first document registers no voter ids, which show that an acceptor has not lost its votes. For the cluster's first
 change, each acceptor therefore reports whether it has *met the founders*: every other member has told it that no change
 was in progress, so no vote that it may have lost before then matters. A majority of such acceptors is a quorum. The

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from kvbus.cluster.paxos import Paxos
 from kvbus.consensus.leader import LeaderState
 from kvbus.core.health.probation import Probation
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
@@ -14,11 +15,12 @@ from tests.tidy.tree import CHECKOUT
 CHAPTERS = ("ap", "cp", "storage", "health", "client")
 BUGS = {
     "raft/stale_leader.txt": (LeaderState, "_confirmed_round", lambda leader: leader.round),
+    "paxos/competing_proposers.txt": (Paxos, "_persist", lambda paxos, state: True),
     "ap/tombstones.txt": (TombstoneCollector, "_others", lambda collector: []),
     "compaction/tombstones.txt": (compaction_picker, "_overlaps_deeper_level", lambda *arguments: False),
     "client/last_resort.txt": (Probation, "record_failure", lambda probation, now: None),
 }
-"""For one script of each folder, a class or module, one of its functions, and a faulty replacement."""
+"""For a sample of the scripts, a class or module, one of its functions, and a faulty replacement."""
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.relative_to(FOLDER).as_posix())

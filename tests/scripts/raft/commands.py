@@ -56,6 +56,11 @@ class Commands:
         """Restart a node with an empty disk."""
         self._replicas[index_of(node)] = Replica(index_of(node), len(self._replicas), is_voter=False)
 
+    def restart(self, node):
+        """Restart a node from its disk. It loses the writes that are not durable."""
+        disk = self._replica(node).disk.kill()
+        self._replicas[index_of(node)] = Replica(index_of(node), len(self._replicas), is_voter=False, disk=disk)
+
     def remove(self, node):
         """Remove a node from the group, as a topology change does. That node is cut off and does not learn of it."""
         self.isolate(node)
@@ -175,9 +180,10 @@ class Commands:
 class Replica:
     """A ``Group`` with its storage and its snapshots, which are connected as in the CP mode."""
 
-    def __init__(self, index, size, *, is_voter):
+    def __init__(self, index, size, *, is_voter, disk=None):
         self.name, self.avoided, self.is_stalled = name_of(index), set(), False
-        self._engine = engine_plugin("memory")(MemoryDisk(), EngineSettings(), worker=NO_WORKER, clock=float)
+        self.disk = disk or MemoryDisk()
+        self._engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=float)
         if is_voter:
             GroupLog(self._engine.raft_log, GROUP, 1).promote()
         self.group = Group(
