@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvbus.core.authorization import ROLES, Grant, RevokedGrant
+from kvbus.core.operations import OPERATIONS
 from kvbus.errors import Unauthorized
 
 
@@ -57,3 +58,18 @@ def test_client_with_revoked_credentials_is_notified() -> None:
     for op in ("get", "stats", "topology"):
         with pytest.raises(Unauthorized, match="withdrawn"):
             RevokedGrant().check(op, {})
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_no_role_permits_an_unknown_operation(role: str) -> None:
+    with pytest.raises(Unauthorized):
+        Grant("shop", role).check("unknown", {})
+
+
+@pytest.mark.parametrize("op", [name for name, spec in OPERATIONS.items() if spec.write_fields])
+def test_reader_may_use_an_operation_that_can_write_only_without_writes(op: str) -> None:
+    grant = Grant("shop", "read")
+    grant.check(op, {})
+    for name in OPERATIONS[op].write_fields:
+        with pytest.raises(Unauthorized, match="needs write"):
+            grant.check(op, {name: [b"anything"]})
