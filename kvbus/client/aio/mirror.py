@@ -21,13 +21,14 @@ class AsyncMirror(MirrorState[T]):
 
     def __init__(self, watch: Callable[[], AsyncChanges], decode: ChangeDecoder[T]) -> None:
         super().__init__(decode)
-        self._watch = watch
+        self._open_watch = watch
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         self._reset(asyncio.get_running_loop().time)
         async with AsyncExitStack() as cleanup:
-            changes = await cleanup.enter_async_context(self._watch())
+            changes = await cleanup.enter_async_context(self._open_watch())
+            self._attach(changes.state)
             async for change in changes:
                 if self._apply(change):
                     break

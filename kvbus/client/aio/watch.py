@@ -19,19 +19,19 @@ class AsyncChanges(AsyncGenerator[Change, None]):
     """
 
     def __init__(self, watch: Watch, start: Callable[[Watch], None]) -> None:
-        self._watch = watch
+        self.state = watch
         self._start = start
         self._is_submitted = False
 
     def submit(self) -> None:
         """Register the watch with the client, unless it is already registered. An event loop must be running."""
-        if not (self._is_submitted or self._watch.is_over):
-            self._start(self._watch)
+        if not (self._is_submitted or self.state.is_over):
+            self._start(self.state)
             self._is_submitted = True
 
     async def asend(self, value: None, /) -> Change:
         """Wait for the next change and return it, as ``anext`` does."""
-        watch = self._watch
+        watch = self.state
         while (change := watch.pop_change()) is None:
             if watch.is_over:
                 raise StopAsyncIteration
@@ -46,23 +46,23 @@ class AsyncChanges(AsyncGenerator[Change, None]):
         /,
     ) -> NoReturn:
         """Stop the watch and raise the exception, as an asynchronous generator does."""
-        self._watch.close()
+        self.state.close()
         raise error if isinstance(error, BaseException) else kind
 
     async def aclose(self) -> None:
         """Stop the watch and end the iteration. Any task may call this method."""
-        self._watch.close()
+        self.state.close()
 
     async def __aenter__(self) -> Self:
-        await self._wait_until(self._watch.is_start_decided)
-        self._watch.raise_error()
+        await self._wait_until(self.state.is_start_decided)
+        self.state.raise_error()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._watch.close()
+        self.state.close()
 
     def __del__(self) -> None:
-        self._watch.close()
+        self.state.close()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         self.submit()
@@ -74,9 +74,9 @@ class AsyncChanges(AsyncGenerator[Change, None]):
                 with suppress(RuntimeError):
                     loop.call_soon_threadsafe(woken.set)
 
-        self._watch.listeners.append(wake)
+        self.state.listeners.append(wake)
         try:
             if not condition():
                 await woken.wait()
         finally:
-            self._watch.listeners.remove(wake)
+            self.state.listeners.remove(wake)

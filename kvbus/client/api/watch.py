@@ -118,6 +118,10 @@ class Watch:
 
     Attributes:
         has_started: Whether the watch is established, so that it reports every later write.
+        has_caught_up: Whether the watch has added its first heartbeat.
+        must_catch_up: Whether the deadline of the start applies until the watch has caught up, as a mirror needs.
+        age_seconds: The time since the stalest partition was current, as of the latest call of the listeners. It
+            counts the unread changes as delivered.
         is_over: Whether the watch was closed or has failed.
         listeners: The functions to call when the watch may have become readable.
     """
@@ -140,7 +144,8 @@ class Watch:
         self.is_initial, self.beat_seconds = initial, beat_s
         self.waits_for_cluster = waits_for_cluster
         self.changes: deque[Change] = deque()
-        self.has_started = self.is_over = False
+        self.has_started = self.has_caught_up = self.must_catch_up = self.is_over = False
+        self.age_seconds = inf
         self.listeners: list[Callable[[], object]] = []
         self._error: ClientError | None = None
         self._process = os.getpid()
@@ -152,6 +157,10 @@ class Watch:
     def is_start_decided(self) -> bool:
         """Return whether the watch has either started or stopped."""
         return self.has_started or self.is_over
+
+    def has_start_deadline(self) -> bool:
+        """Return whether the watch fails if the cluster stays unavailable."""
+        return not (self.waits_for_cluster or (self.has_caught_up if self.must_catch_up else self.has_started))
 
     def pop_change(self) -> Change | None:
         """Remove and return the oldest unread change, or return None if there is none.
@@ -176,6 +185,7 @@ class Watch:
 
     def add_heartbeat(self) -> None:
         """Add a heartbeat, unless the newest unread change is one."""
+        self.has_caught_up = True
         try:
             if self.changes[-1].key is None:
                 return
@@ -210,6 +220,24 @@ class Source(NamedTuple):
     placement: str = "keys"
 
 
+def placement_of(topology: Fields, keyspace: str) -> str:
+    """Return the placement of a keyspace."""
+    return cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
+
+
+def replica_rows(topology: Fields, keyspace: str) -> list[Sequence[int]]:
+    """Return the nodes that store each partition of a keyspace."""
+    owners = cast("Sequence[Sequence[int]]", topology["owners"])
+    size = _group_size(topology, keyspace)
+    return [owners[partition - partition % size] for partition in range(len(owners))]
+
+
+def _group_size(topology: Fields, keyspace: str) -> int:
+    """Return the number of partitions in one Raft group, which all have the owners of the first one."""
+    partitions = len(cast("Sequence[object]", topology["owners"]))
+    return partitions // cast("Mapping[str, int]", topology.get("raft_groups") or {}).get(keyspace, partitions)
+
+
 def choose_sources(
     topology: Fields, keyspace: str, missing: Sequence[int], avoided: Sequence[str], indirect: Sequence[str] = ()
 ) -> list[Source]:
@@ -223,7 +251,7 @@ def choose_sources(
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
     groups = cast("Mapping[str, int]", topology.get("raft_groups") or {})
-    group_size = len(owners) // groups.get(keyspace, len(owners))
+    group_size = _group_size(topology, keyspace)
     # ``raft_groups`` is absent if each partition has a group of its own.
     uses_raft = keyspace in groups or keyspace in cast("Sequence[str]", topology.get("raft_keyspaces") or ())
     leaders = cast("Sequence[int | None]", topology.get("leaders") or ()) if uses_raft else ()
@@ -240,7 +268,7 @@ def choose_sources(
         for node in leading or stable:
             partitions_of.setdefault(node, set()).add(partition)
     sources: list[Source] = []
-    placement = cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
+    placement = placement_of(topology, keyspace)
     penalties: dict[object, int] = {address: rank for rank, address in enumerate(avoided, 1)}
     while uncovered and partitions_of:
         scores = {
@@ -360,7 +388,11 @@ class WatchState:
 
 
 class NodeWatch:
-    """Watches the keys on one node. The caller receives their initial values only if ``delivers_initial`` is true."""
+    """Watches the keys on one node. The caller receives their initial values only if ``delivers_initial`` is true.
+
+    Attributes:
+        current_at: The time up to which all changes have been recorded, or minus infinity before all keys were read.
+    """
 
     def __init__(
         self,
@@ -383,6 +415,7 @@ class NodeWatch:
         self._rereads: list[tuple[float, bytes]] = []
         self._reread_at: dict[bytes, float] = {}
         self._changed_at = clock()
+        self.current_at = -inf
 
     def steps(self, beat_seconds: float) -> Steps:
         """Yield, forever, the requests that poll the node for changes and read the changed keys.
@@ -398,20 +431,26 @@ class NodeWatch:
             position = yield from self._resync()
             if self._clock() > covered_from + LAG_SECONDS:
                 self._state.lagged_at = self._clock()
-            self._delivers = True
+            self._delivers, self.current_at = True, covered_from
             yield []
             quiet_since = self._clock()
             while position is not None:
                 quiet_since = max(quiet_since, self._changed_at)
-                until = min([quiet_since + beat_seconds, *(at for at, _ in self._rereads[:1])])
+                # After a long resynchronization, the first poll confirms at once that nothing was missed.
+                confirm_at = min(quiet_since, self.current_at + beat_seconds) + beat_seconds
+                until = min([confirm_at, *(at for at, _ in self._rereads[:1])])
                 wait = min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
                 sent_at = self._clock()
                 reply = yield from self._request("position", position, int(wait * 1000))
+                # The reply may have waited for a client that was not running.
+                answered_at = min(self._clock(), sent_at + wait)
                 position, written = reply.get("position"), cast("Sequence[bytes]", reply.get("keys", ()))
                 yield from self._read(written, written_since=covered_from)
                 yield from self._reread(self._due())
                 if len(written) < _PAGE_KEYS:
                     covered_from = sent_at
+                    if position is not None:
+                        self.current_at = answered_at
                 if position is not None and self._clock() >= max(quiet_since, self._changed_at) + beat_seconds:
                     yield []
                     quiet_since = self._clock()
@@ -455,6 +494,12 @@ class NodeWatch:
             self._reread_at[key] = at
             heappush(self._rereads, (at, key))
 
+    def _cancel_reread(self, key: bytes) -> None:
+        if self._reread_at.pop(key, None) is not None and len(self._rereads) > 2 * len(self._reread_at):
+            # A sorted list is a heap, and a new dictionary frees the space of the removed keys.
+            self._rereads = sorted((at, each) for each, at in self._reread_at.items())
+            self._reread_at = dict(self._reread_at)
+
     def _due(self) -> list[bytes]:
         now, due = self._clock(), list[bytes]()
         while self._rereads and self._rereads[0][0] <= now:
@@ -479,6 +524,8 @@ class NodeWatch:
             self._schedule_reread(key, min(ttls_ms) / 1000)
         if self._state.record(key, reply, delivers=self._delivers, is_conclusive=is_conclusive):
             self._behind.discard(key)
+            if not ttls_ms:
+                self._cancel_reread(key)
         else:
             self._behind.add(key)
             self._schedule_reread(key, _REREAD_SECONDS)

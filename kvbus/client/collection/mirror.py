@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
+from contextlib import suppress
 from logging import getLogger
-from typing import TypeVar
+from typing import TypeVar, cast
 
-from kvbus.client.api.watch import Change
+from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key
 from kvbus.client.collection.view import ChangeDecoder
+from kvbus.client.failures import InvalidValue
 
 T = TypeVar("T")
 BEAT_SECONDS = 1.0
 """The heartbeat interval of a mirror's watch, which bounds the age of a mirror that is up to date."""
+_IMMUTABLE = frozenset({str, int, float, bool})
 _log = getLogger("kvbus.client")
 
 
@@ -21,34 +24,44 @@ class MirrorState(Mapping[Key, T]):
     """A read-only mapping that receives the changes of a watch. Other threads may read it meanwhile."""
 
     _clock: Callable[[], float]
+    _watch: Watch
 
     def __init__(self, decode: ChangeDecoder[T]) -> None:
         self._decode = decode
-        self._values: dict[Key, T] = {}
-        self._heard_at = 0.0
+        # Each value is kept with its stored siblings, from which every reader gets a new object.
+        self._values: dict[Key, tuple[T, Sequence[bytes]]] = {}
+        # The time up to which the watch has received all changes, and the time up to which they have been applied.
+        self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
         self._process: int | None = None
         self._failure: Exception | None = None
 
     @property
     def age_ms(self) -> int:
-        """The milliseconds since the last change or heartbeat. It exceeds 2,000 only during an outage or overload."""
+        """The milliseconds since all keys were last known to be current.
+
+        It exceeds 2,000 only during an overload, or while at least one of the mirror's partitions is unavailable.
+        """
         self._current()
-        return int((self._clock() - self._heard_at) * 1000)
+        self._note_applied()
+        return int((self._clock() - self._applied_at) * 1000)
 
     def copy(self) -> dict[Key, T]:
         """Return the current state as a ``dict``, which later changes do not affect."""
-        return self._current().copy()
+        return {key: self._new_value(key, *held) for key, held in self._current().copy().items()}
 
     def __getitem__(self, key: Key) -> T:
-        return self._current()[key]
+        return self._new_value(key, *self._current()[key])
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._current()
 
     def __len__(self) -> int:
         return len(self._current())
 
     # A change may arrive during a loop, so each loop gets a copy.
     def __iter__(self) -> Iterator[Key]:
-        return iter(self.copy())
+        return iter(self._current().copy())
 
     def items(self) -> ItemsView[Key, T]:
         """Return the keys and values of a :meth:`copy`."""
@@ -59,9 +72,17 @@ class MirrorState(Mapping[Key, T]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._values.copy()!r})"
+        return f"{type(self).__name__}({ {key: value for key, (value, _) in self._values.copy().items()}!r})"
 
-    def _current(self) -> dict[Key, T]:
+    def _new_value(self, key: Key, value: T, stored: Sequence[bytes]) -> T:
+        """Return an object that the caller may change without affecting other readers."""
+        if type(value) not in _IMMUTABLE:
+            # A validator that reads the time may refuse a value that it has accepted before.
+            with suppress(InvalidValue):
+                return cast("T", self._decode.view.decode(key, stored))
+        return value
+
+    def _current(self) -> dict[Key, tuple[T, Sequence[bytes]]]:
         """Return the values, unless nothing keeps them current any more."""
         if self._process != os.getpid():
             raise RuntimeError("a mirror can be read only inside its with block, and in the process that entered it")
@@ -73,19 +94,31 @@ class MirrorState(Mapping[Key, T]):
         if self._process == os.getpid():
             raise RuntimeError("this mirror is in use; call mirror() for each with block")
         self._values, self._failure, self._clock = {}, None, clock
+        self._applied_at = clock()
+
+    def _attach(self, watch: Watch) -> None:
+        """Follow the age of the watch whose changes are applied next. The block needs all of its partitions."""
+        self._watch, watch.must_catch_up = watch, True
+        watch.listeners.append(self._note_received)
+        self._note_received()
+
+    def _note_received(self) -> None:
+        self._received_at = self._clock() - self._watch.age_seconds
+
+    def _note_applied(self) -> None:
+        received_at = self._received_at
+        if not self._watch.changes:
+            self._applied_at = max(self._applied_at, received_at)
 
     def _apply(self, stored: Change) -> bool:
         """Apply a change, and return whether the watch has caught up."""
-        self._heard_at = self._clock()
-        if (change := self._decode(stored)) is None:
-            return False
-        if change.key is None:
-            return True
-        if change.value is None:
-            self._values.pop(change.key, None)
-        else:
-            self._values[change.key] = change.value
-        return False
+        if (change := self._decode(stored)) is not None and change.key is not None:
+            if change.value is None:
+                self._values.pop(change.key, None)
+            else:
+                self._values[change.key] = change.value, stored.values
+        self._note_applied()
+        return stored.key is None
 
     def _fail(self, error: Exception) -> None:
         _log.error("a mirror has stopped, so reading it now raises RuntimeError: %s", error)

@@ -175,7 +175,7 @@ class ChangeDecoder(Generic[T]):
     def __init__(
         self, view: View[T], parts: tuple[Part, ...], skipped: tuple[type[InvalidValue | Siblings], ...]
     ) -> None:
-        self._view, self.prefix, self._skipped = view, view.keys.prefix_of(parts), skipped
+        self.view, self.prefix, self._skipped = view, view.keys.prefix_of(parts), skipped
 
     def __call__(self, change: Change) -> ItemChange[T] | None:
         if change.key is None:
@@ -183,8 +183,8 @@ class ChangeDecoder(Generic[T]):
         if is_internal(change.key, self.prefix):
             return None
         try:
-            key = self._view.keys.decode(change.key)
-            return ItemChange(key, self._view.decode(key, change.values, change.ctx))
+            key = self.view.keys.decode(change.key)
+            return ItemChange(key, self.view.decode(key, change.values, change.ctx))
         except (InvalidValue, Siblings) as error:
             skip_or_raise(error, self._skipped)
             return None

@@ -2,7 +2,8 @@
 
 A watch divides the partitions among a few nodes. A *feed* is the part of a watch that polls one of these nodes, and
 :class:`kvbus.client.api.watch.NodeWatch` decides what a feed requests. If the client has no connection to a feed's
-node, a connected node relays the requests.
+node, a connected node relays the requests. :mod:`kvbus.client.machine.watch_coverage` decides which partitions need a
+feed, and which may share one.
 
 Each feed has at most one request in flight, and all feeds together have at most ``MAX_REQUESTS``. A feed pauses while
 its watch has too many unread changes. Afterwards, the feed catches up from the node's log of recent changes. If that
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from functools import cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol, cast
@@ -33,6 +34,7 @@ from kvbus.client.api.watch import (
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import Reason
 from kvbus.client.machine.routing import former_members
+from kvbus.client.machine.watch_coverage import Condition, Coverage
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, SWITCHED
 from kvbus.errors import (
@@ -125,10 +127,13 @@ _Exchange = Generator[tuple[str, RequestParams] | None, Fields, None]
 class _Feed:
     """The part of a watch that polls one node. Requests go to the node ``via`` at ``address``, which may be a relay."""
 
+    node: NodeWatch
     steps: _Exchange
 
-    def __init__(self, owner: _Running, source: Source, via: str, address: str, now: float) -> None:
-        self.owner, self.source, self.via, self.address = owner, source, via, address
+    def __init__(
+        self, owner: _Running, source: Source, condition: Condition, via: str, address: str, now: float
+    ) -> None:
+        self.owner, self.source, self.condition, self.via, self.address = owner, source, condition, via, address
         self.is_relayed = via != source.member.name
         self.started_at = self.paused_at = now
         self.request: tuple[str, RequestParams] | None = None
@@ -145,11 +150,7 @@ class _Running:
         self.state: WatchState | None = None
         self.feeds: list[_Feed] = []
         self.paused: list[_Feed] = []
-        self.partitions = 0
-        # The partitions whose initial state has been read.
-        self.synced_partitions: set[int] = set()
-        # The time until which the watch avoids each node that has failed it.
-        self.failures: dict[str, float] = {}
+        self.coverage = Coverage(watch)
         # When to assign the partitions that have no feed. It is None while every partition has one.
         self.plan_at: float | None = 0.0
         self.pause = _PAUSE_SECONDS
@@ -305,7 +306,7 @@ class Watches:
             return
         seconds = now - running.stalled_since
         error = running.error or Unreachable("no node responded to the watch; start a node or give other addresses")
-        if not (watch.has_started or watch.waits_for_cluster):
+        if watch.has_start_deadline():
             if seconds >= watch.params.deadline_ms / 1000:
                 watch.fail(error)
         elif seconds >= _WARN_SECONDS and not running.has_warned:
@@ -341,9 +342,9 @@ class Watches:
             if watch.params.keyspace not in keyspaces:
                 watch.fail(UnknownKeyspace(f"no keyspace {watch.params.keyspace!r}; there are: {', '.join(keyspaces)}"))
                 return
-            running.partitions = len(cast("Sequence[object]", topology["owners"]))
+            partitions = len(cast("Sequence[object]", topology["owners"]))
             is_older = partial(_is_older, str(keyspaces[watch.params.keyspace]["mode"]))
-            running.state = WatchState(watch.params, watch.prefix, running.partitions, is_older)
+            running.state = WatchState(watch.params, watch.prefix, partitions, is_older)
         connected = self._transport.connected_members()
         # Identify nodes by name, because a node may advertise no address or one that leads nowhere.
         nodes = [{**node, "client": node["name"]} for node in cast("Sequence[Mapping[str, Any]]", topology["nodes"])]
@@ -353,39 +354,41 @@ class Watches:
         if len(indirect) > len(down) and now < self._relay_after:
             return
         followed = {partition for feed in running.feeds for partition in feed.source.partitions}
-        missing = [partition for partition in range(running.partitions) if partition not in followed]
-        failures = {name: until for name, until in running.failures.items() if until > now}
-        avoided = _nodes_to_avoid(self._transport.watch_ranks(now), failures)
-        gone = former_members(topology)
-        relays = sorted(connected, key=lambda name: (name in gone, name in avoided))
-        keyspace = watch.params.keyspace
-        sources = choose_sources({**topology, "nodes": nodes}, keyspace, missing, avoided + down, indirect)
-        if not relays or sum(len(source.partitions) for source in sources) < len(missing):
-            running.plan_at = now + _PAUSE_SECONDS
-            return
+        gone, ranks = former_members(topology), self._transport.watch_ranks(now)
         running.plan_at = None
-        for source in sources:
-            name = source.member.name
-            via = name if name in connected else relays[0]
-            if self._delaying.get(via):
-                # Try again when a better node is no longer avoided.
-                self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != via)])
-            feed = _Feed(running, source, via, connected[via], now)
-            delivers = watch.is_initial or not running.synced_partitions.isdisjoint(source.partitions)
-            node = NodeWatch(running.state, source, Operation, lambda: self._now, delivers_initial=delivers)
-            feed.steps = self._exchange(feed, node)
-            feed.request = next(feed.steps)
-            running.feeds.append(feed)
-            self._ready.append(feed)
+        for condition, missing in running.coverage.unfollowed(topology, followed).items():
+            failures = running.coverage.avoided_nodes(condition, now)
+            avoided = _nodes_to_avoid(ranks, failures)
+            relay = _best_relay(connected, gone, avoided)
+            sources = choose_sources(
+                {**topology, "nodes": nodes}, watch.params.keyspace, missing, avoided + down, indirect
+            )
+            if relay is None or sum(len(source.partitions) for source in sources) < len(missing):
+                running.plan_at = now + _PAUSE_SECONDS
+                continue
+            for source in sources:
+                via = source.member.name if source.member.name in connected else relay
+                if self._delaying.get(via):
+                    # Try again when a better node is no longer avoided.
+                    self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != via)])
+                self._start(_Feed(running, source, condition, via, connected[via], now), running.state)
 
-    def _exchange(self, feed: _Feed, node: NodeWatch) -> _Exchange:
-        """Translate the operations of ``node`` into requests to the feed's address."""
+    def _start(self, feed: _Feed, state: WatchState) -> None:
+        delivers = feed.owner.watch.is_initial or feed.condition.was_read
+        feed.node = NodeWatch(state, feed.source, Operation, lambda: self._now, delivers_initial=delivers)
+        feed.steps = self._exchange(feed)
+        feed.request = next(feed.steps)
+        feed.owner.feeds.append(feed)
+        self._ready.append(feed)
+
+    def _exchange(self, feed: _Feed) -> _Exchange:
+        """Translate the operations of the feed's ``node`` into requests to the feed's address."""
         relay = (("member", feed.source.member.name),) if feed.is_relayed else NO_OPTIONS
         keyspaces = cast("Mapping[str, Fields]", self._description["hello"]["keyspaces"])
         is_typed = keyspaces.get(feed.owner.watch.params.keyspace, {}).get("typed") is True
         any_type = (("any_type", True),) * is_typed
         read_options = (*(relay or (("with_ttl", True),)), *any_type)
-        steps = node.steps(feed.owner.watch.beat_seconds)
+        steps = feed.node.steps(feed.owner.watch.beat_seconds)
         operations = next(steps)
         while True:
             results: list[Outcome] = []
@@ -449,14 +452,16 @@ class Watches:
         else:
             feed.has_replied = True
             self._on_progress(feed)
+        watch.age_seconds = self._now - running.coverage.current_at
         watch.notify()
 
     def _on_progress(self, feed: _Feed) -> None:
         running, watch = feed.owner, feed.owner.watch
         if running.plan_at is None and all(each.has_replied for each in running.feeds):
             running.stalled_since, running.error, running.has_warned = None, None, False
+        if feed.node.current_at > -inf:
+            running.coverage.record_current(feed.source.partitions, feed.node.current_at)
         if feed.request is None:
-            running.synced_partitions.update(feed.source.partitions)
             feed.has_caught_up = True
             if running.plan_at is None and all(each.has_caught_up for each in running.feeds):
                 for each in running.feeds:
@@ -465,7 +470,7 @@ class Watches:
             feed.request = next(feed.steps)
         # With ``initial=False``, the watch starts only when all initial values have been read and skipped. Until then,
         # a new write could be mistaken for an initial value and be skipped too.
-        watch.has_started = watch.is_initial or len(running.synced_partitions) == running.partitions
+        watch.has_started = watch.is_initial or watch.has_started or running.coverage.current_at > -inf
         self._ready.append(feed)
 
     def _on_failure(self, feed: _Feed, error: ClientError) -> None:
@@ -491,7 +496,8 @@ class Watches:
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
         if error.details.get("cause") != SWITCHED:
-            running.failures[name] = now + running.pause + _AVOID_SECONDS
+            until = now + running.pause + _AVOID_SECONDS
+            running.coverage.record_failure(feed.source.partitions, feed.condition, name, error, until)
 
 
 def _nodes_to_avoid(ranks: Mapping[str, Reason], failures: Mapping[str, float]) -> list[str]:
@@ -503,6 +509,10 @@ def _nodes_to_avoid(ranks: Mapping[str, Reason], failures: Mapping[str, float]) 
     order = {name: (rank, 0.0) for name, rank in ranks.items() if rank > best}
     order |= {name: (ranks.get(name, Reason.NONE) | Reason.BACKOFF, until) for name, until in failures.items()}
     return sorted(order, key=order.__getitem__)
+
+
+def _best_relay(connected: Iterable[str], gone: Container[str], avoided: Container[str]) -> str | None:
+    return min(connected, key=lambda name: (name in gone, name in avoided), default=None)
 
 
 def _ends_watch(running: _Running, error: ClientError) -> bool:

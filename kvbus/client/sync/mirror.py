@@ -19,20 +19,22 @@ T = TypeVar("T")
 class Mirror(MirrorState[T]):
     """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
 
-    Reading it sends no request. During an outage it keeps its last state, and ``age_ms`` grows. If a key gets an
-    invalid value, or siblings without a ``merge`` function, the mirror logs that and keeps the key's previous value. If
-    its watch stops for good, as after a keyspace was dropped, every read raises ``RuntimeError``.
+    Reading it sends no request, and decodes the value again, so the caller may change the result. While a partition is
+    unavailable, its keys keep their last state and ``age_ms`` grows. If a key gets an invalid value, or siblings
+    without a ``merge`` function, the mirror logs that and keeps the key's previous value. If its watch stops for good,
+    as after a keyspace was dropped, every read raises ``RuntimeError``.
     """
 
     def __init__(self, watch: Callable[[], Changes], decode: ChangeDecoder[T]) -> None:
         super().__init__(decode)
-        self._watch = watch
+        self._open_watch = watch
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
         self._reset(monotonic)
         with ExitStack() as cleanup:
-            changes = cleanup.enter_context(self._watch())
+            changes = cleanup.enter_context(self._open_watch())
+            self._attach(changes.state)
             if not any(map(self._apply, changes)):
                 raise RuntimeError("the client is closed; open a new one")
             follower = Thread(target=self._follow, args=(changes,), name="kvbus-mirror", daemon=True)

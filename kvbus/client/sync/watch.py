@@ -16,12 +16,12 @@ class Changes(Generator[Change, None, None]):
     """
 
     def __init__(self, watch: Watch, wait_until: Callable[[Callable[[], bool]], None]) -> None:
-        self._watch = watch
+        self.state = watch
         self._wait_until = wait_until
 
     def send(self, value: None, /) -> Change:
         """Wait for the next change and return it, as ``next`` does."""
-        watch = self._watch
+        watch = self.state
         while (change := watch.pop_change()) is None:
             if watch.is_over:
                 raise StopIteration
@@ -41,7 +41,7 @@ class Changes(Generator[Change, None, None]):
 
     def close(self) -> None:
         """Stop the watch and end the iteration. Any thread or signal handler may call this method."""
-        self._watch.close()
+        self.state.close()
 
     def __enter__(self) -> Self:
         return self

@@ -125,8 +125,8 @@ class WatchHandler:
             self._switched_at[keyspace.name] = keyspace.generation, self._change_log.last
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
         if position is None:
-            if partition_mask(partitions) & self._leaderless(keyspace):
-                raise _no_leader()
+            if leaderless := partition_mask(partitions) & self._leaderless(keyspace):
+                raise _no_leader(leaderless)
             return [
                 ScanRequest(
                     request.call,
@@ -228,8 +228,8 @@ class WatchHandler:
         leaderless = {name: self._leaderless(keyspace) for name, keyspace in self._keyspaces.items()}
         for watch in self._waiting.all():
             name = watch.keyspace.name
-            if watch.partition_prefixes.partitions & leaderless[name] & self._was_leaderless.get(name, 0):
-                self._fail(watch, _no_leader(), out)
+            if lacking := watch.partition_prefixes.partitions & leaderless[name] & self._was_leaderless.get(name, 0):
+                self._fail(watch, _no_leader(lacking), out)
         self._was_leaderless = leaderless
 
     def _fail(self, watch: Watch, error: ClientError, out: Effects) -> None:
@@ -258,7 +258,7 @@ class WatchHandler:
         if changes is not None and changes[0]:
             leaderless &= self._was_leaderless.get(watch.keyspace.name, 0)
         if leaderless:
-            out.fail(watch.call, _no_leader())
+            out.fail(watch.call, _no_leader(leaderless))
             return True
         watch.call.fields = (
             {"lost": True} if changes is None else {"keys": changes[0], "position": self._position(changes[1])}
@@ -325,6 +325,8 @@ def _check_placement(keyspace: Keyspace, client_placement: object) -> None:
         raise StaleEpoch(f"keyspace {keyspace.name} has placement {keyspace.placement}; refresh the topology")
 
 
-def _no_leader() -> NoQuorum:
+def _no_leader(mask: int) -> NoQuorum:
+    """Return the error that names the partitions in ``mask``, so that the client can watch the others without them."""
     message = "this node knows no leader for some partitions and may miss changes; try another node"
-    return NoQuorum(message, details={"cause": NO_LEADER})
+    partitions = [partition for partition in range(mask.bit_length()) if mask >> partition & 1]
+    return NoQuorum(message, details={"cause": NO_LEADER, "partitions": partitions})

@@ -3,8 +3,10 @@
 import asyncio
 import random
 from contextlib import suppress
+from typing import Annotated
 
 import pytest
+from pydantic import AfterValidator
 
 from kvbus import ClientError
 from kvbus.client.collection.mirror import MirrorState
@@ -96,3 +98,45 @@ async def test_a_mirror_that_nothing_keeps_current_cannot_be_read(kvbus_cluster,
             await asyncio.sleep(0.1)
             with pytest.raises(RuntimeError, match="client was closed"):
                 mirror.get("a")
+
+
+async def test_changing_a_value_does_not_change_the_mirror(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        lists = client.collection("n/")
+        await lists.put("a", [[]])
+        async with lists.mirror() as mirror:
+            for value in (
+                mirror["a"],
+                mirror.get("a"),
+                mirror.copy()["a"],
+                *mirror.values(),
+                dict(mirror.items())["a"],
+            ):
+                value[0].append(1)
+            assert mirror == {"a": [[]]}
+
+
+async def test_a_value_stays_readable_if_its_validator_changes_its_mind(kvbus_cluster):
+    zones = {"Europe/Berlin": "known"}
+    async with kvbus_cluster.async_client() as client:
+        shops = client.collection("n/", list[Annotated[str, AfterValidator(lambda zone: zones[zone] and zone)]])
+        await client.put_many({"n/a": '["Europe/Berlin"]', "n/b": '["Europe/Berln"]'}, raise_on_error=True)
+        async with shops.mirror() as mirror:
+            zones.clear()
+            assert mirror == {"a": ["Europe/Berlin"]}
+
+
+@pytest.mark.parametrize("ending", ["delete", "put without a TTL"])
+async def test_a_watch_forgets_the_ttl_that_a_key_no_longer_has(kvbus_cluster, ending):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        jobs, keys = client.collection("job/{a}/", int), [*map(str, range(50))]
+        async with jobs.mirror() as mirror:
+            await jobs.put_many(dict.fromkeys(keys, 1), ttl_ms=86_400_000)
+            await jobs.put("short", 1, ttl_ms=1000)
+            await asyncio.sleep(0.2)
+            await (jobs.delete_many(keys) if ending == "delete" else jobs.put_many(dict.fromkeys(keys, 2)))
+            await asyncio.sleep(2)
+            ((feed,),) = [running.feeds for running in client._machine.watches.running]
+            assert ("short" in mirror, feed.node._reread_at) == (False, {})
+            # Cancelled entries may make up half of the heap, which held only the short TTL besides them.
+            assert len(feed.node._rereads) <= 1
