@@ -154,6 +154,16 @@ groups:
           runbook: docs/operations/runbooks.md#kvbusquorumfailures
 
       # A group is available while any member knows its leader, because that member forwards the others' operations.
+      # Use the maximum, because a node that has just started without its data may not know of the loss yet.
+      - alert: KvbusDataLost
+        expr: >-
+          max by (job, namespace, cluster) (kvbus_lost_partitions
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions of {{ $labels.cluster }} have lost all their replicas."
+          runbook: docs/operations/runbooks.md#kvbusdatalost
+
       - alert: KvbusNoLeader
         expr: >-
           count by (job, namespace, cluster) (max by (job, namespace, cluster, group) (kvbus_raft_group_has_leader

@@ -137,6 +137,7 @@ class Controller:
                 unavailable=unavailable,
                 change=", ".join(changes),
                 joining=tuple(self._joining_since),
+                is_data_lost=view.is_data_lost,
             )
         )
         while len(self._history) > 1 and self._history[1].at <= now - self._rules.window_seconds:

@@ -84,6 +84,8 @@ class Sample:
     """The fraction of the operations since the previous sample that were refused as ``overloaded``."""
     joining: tuple[str, ...] = ()
     """The nodes that were requested and have not joined yet."""
+    is_data_lost: bool = False
+    """Whether all replicas of some partitions are lost. The volumes can return only to the same owners."""
 
     @property
     def is_refusing(self) -> bool:
@@ -144,6 +146,8 @@ def decide(
     ``goal`` is the size at which a resize in progress ends. ``baseline`` is the result of :func:`next_baseline`.
     """
     last = history[-1]
+    if last.is_data_lost:
+        return Decision(0, "data lost", "data is lost, so scaling is suspended; run kvbus check")
     if last.unavailable:
         return Decision(0, "member away", f"{last.unavailable}: scaling is suspended until all members are up")
     if last.change:

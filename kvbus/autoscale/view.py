@@ -55,6 +55,7 @@ class View:
     disk: float = 0.0
     refused: float = 0.0
     """The fraction of their operations that the responding nodes have refused since the previous view."""
+    is_data_lost: bool = False
 
     @property
     def current(self) -> list[Member]:
@@ -199,6 +200,7 @@ class ClusterMonitor:
             load=sum(loads) / len(loads) if loads and len(replies) == len(holders) else None,
             disk=max(map(disk_usage, replies.values()), default=0.0),
             refused=self._refusals.update(replies),
+            is_data_lost=any(stats.get("lost_partitions") for stats in replies.values()),
         )
 
     def leave(self, name: str) -> None:

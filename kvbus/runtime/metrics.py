@@ -169,6 +169,17 @@ class NodeCollector(Collector):
             "Partition replicas in the whole cluster that rebalancing has yet to move.",
             value=len(pending_moves(node.topology.state)),
         )
+        losses = node.topology.loss_report().stats()
+        yield GaugeMetricFamily(
+            "kvbus_lost_partitions",
+            "Partitions in the whole cluster whose replicas are all lost.",
+            value=losses["lost_partitions"],
+        )
+        yield GaugeMetricFamily(
+            "kvbus_incomplete_partitions",
+            "Partitions in the whole cluster whose Raft groups have continued from a minority, and may lack writes.",
+            value=losses["incomplete_partitions"],
+        )
         yield GaugeMetricFamily("kvbus_pending_operations", "Operations in flight.", value=node.pending())
         yield GaugeMetricFamily(
             "kvbus_memtable_bytes", "Bytes of keys and records in memtables.", value=engine["memtable_bytes"]

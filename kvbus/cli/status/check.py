@@ -15,7 +15,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
-from kvbus.cli.status.findings import disk_warnings, findings, names, restart_warnings
+from kvbus.cli.status.findings import disk_warnings, findings, loss_warnings, names, restart_warnings
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
@@ -30,10 +30,10 @@ def check(
     """Check the health of the cluster.
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
-    It reports members that are down, hung, suspect, flapping or slow or that cannot flush, links that are down,
-    keyspaces that reject requests, and missing replicas. It also warns on standard error if a disk is filling up, a
-    member is restarted repeatedly, replicas of a partition share a host, or the cluster has outgrown its Raft groups. A
-    warning is not a failure.
+    It reports lost data, members that are down, hung, suspect, flapping or slow or that cannot flush, links that are
+    down, keyspaces that reject requests, and missing replicas. It also warns on standard error if writes may be lost, a
+    disk is filling up, a member is restarted repeatedly, replicas of a partition share a host, or the cluster has
+    outgrown its Raft groups. A warning is not a failure.
     """
     with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)
@@ -54,6 +54,7 @@ def check(
         )
         say(f"ok: all {len(survey.members)} nodes of {survey.hello['cluster']} are up{replicas}")
     for warning in (
+        *loss_warnings(survey),
         *disk_warnings(survey),
         *quota_warnings(survey),
         *restart_warnings(survey),

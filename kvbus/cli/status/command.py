@@ -19,6 +19,7 @@ from kvbus.cli.status.findings import (
     clock_warnings,
     disk_warnings,
     findings,
+    loss_warnings,
     member_state,
     names,
     replica_set,
@@ -26,6 +27,7 @@ from kvbus.cli.status.findings import (
 )
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size, quota_warnings
+from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
 
@@ -62,9 +64,9 @@ def status(
 
 def _draw_nodes(survey: Survey) -> None:
     up, total = sum(member_state(node, survey.reports[node.name]).is_up for node in survey.members), len(survey.members)
-    print_styled(
-        f"cluster {survey.hello['cluster']}: {up} of {total} nodes up\n", "bold green" if up == total else "bold red"
-    )
+    loss = ", but data is lost" if survey.losses.is_data_lost else ""
+    style = "bold green" if up == total and not loss else "bold red"
+    print_styled(f"cluster {survey.hello['cluster']}: {up} of {total} nodes up{loss}\n", style)
     headings = [
         "node",
         "state",
@@ -112,7 +114,7 @@ def _is_informative(heading: str, cells: Set[str]) -> bool:
 def _problems(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield each problem with its colour."""
     for each in findings(survey):
-        yield each.message, "bold red" if each.about in ("member", "keyspace") else "yellow"
+        yield each.message, "bold red" if each.about in ("data", "member", "keyspace") else "yellow"
 
 
 def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
@@ -122,6 +124,7 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
     for warning in (
+        *loss_warnings(survey),
         *disk_warnings(survey),
         *quota_warnings(survey),
         *restart_warnings(survey),
@@ -188,6 +191,7 @@ def status_report(survey: Survey) -> dict[str, object]:
         },
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),
+        **({"losses": ClusterLosses.of(survey.hello, survey.topology).as_map()} if survey.losses.epoch else {}),
     }
 
 

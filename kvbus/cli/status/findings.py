@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
+from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey, hint_holders, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
-from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.core.backup.advice import LOSS_ADVICE, SALVAGE_ADVICE
 from kvbus.core.capabilities import BUILT_IN, keyspace_capabilities
 from kvbus.core.flow_control.storage_budget import STUCK_FLUSH_SECONDS
 from kvbus.core.quorum import ReplicaSet, Requirement, mask_of, target_clauses
@@ -32,8 +33,8 @@ IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
 class Finding(NamedTuple):
     """One problem in the cluster.
 
-    ``about`` is ``member``, ``link``, ``keyspace`` or ``copies``. ``name`` is the affected node, data centre or
-    keyspace.
+    ``about`` is ``data``, ``member``, ``link``, ``keyspace`` or ``copies``. ``name`` is the affected cluster, node,
+    data centre or keyspace.
     """
 
     about: str
@@ -53,6 +54,7 @@ class MemberState(NamedTuple):
 def findings(survey: Survey) -> list[Finding]:
     """Return all problems, with the most serious first."""
     return [
+        *_lost_data(survey),
         *_absences(survey),
         *_refusals(survey),
         *link_findings(survey.members, {name: report.members for name, report in survey.reports.items()}),
@@ -62,6 +64,14 @@ def findings(survey: Survey) -> list[Finding]:
         *wrong_clocks(survey),
         *_collection_backlogs(survey),
     ]
+
+
+def loss_warnings(survey: Survey) -> list[str]:
+    """Return a warning if writes may be lost. It is no finding, because scripts wait for health after a rebuild."""
+    text = ClusterLosses.of(survey.hello, survey.topology).incomplete_text()
+    # The command would also accept the loss of the data whose volumes may still return.
+    advice = "" if survey.losses.is_data_lost else "; to dismiss this note, run kvbus accept-loss"
+    return [text + advice] if text else []
 
 
 def disk_warnings(survey: Survey) -> list[str]:
@@ -133,6 +143,11 @@ def member_state(node: NodeView, report: NodeReport) -> MemberState:
     return MemberState("up", "good", is_up=True)
 
 
+def _lost_data(survey: Survey) -> Iterator[Finding]:
+    if text := ClusterLosses.of(survey.hello, survey.topology).lost_text():
+        yield Finding("data", str(survey.hello["cluster"]), f"{text}; {LOSS_ADVICE}")
+
+
 def _absences(survey: Survey) -> Iterator[Finding]:
     for node in survey.members:
         report = survey.reports[node.name]
@@ -186,9 +201,12 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
         capabilities = keyspace_capabilities(survey.hello, name)
         if capabilities.uses_raft_groups:
             led = {partition for report in reports for partition in _led(report)}
-            refused = {"reads and writes": len(owners) - len(led)}
+            refused = {"reads and writes": len(owners) - len(led.union(survey.losses.refused))}
             reason = "no majority of their replicas has a leader"
-            if any(node.is_witness and survey.reports[node.name].groups_led for node in survey.members):
+            if survey.losses.is_data_lost:
+                # The other remedies give data up, and members must be stopped while their volumes are mounted.
+                reason += "; start the members that are down"
+            elif any(node.is_witness and survey.reports[node.name].groups_led for node in survey.members):
                 reason += (
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
@@ -259,7 +277,7 @@ def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
     """Yield the remedy for each rebuild that a corrupt peer blocks, once that peer has nothing more to give."""
     for name, report in survey.reports.items():
         peer = next((each for each in survey.reports if report.is_rebuild_blocked_by(each)), None)
-        if peer and not report.is_learner:
+        if peer and not report.is_learner and not survey.losses.is_data_lost:
             yield Finding(
                 "copies",
                 name,
@@ -269,7 +287,7 @@ def _blocked_rebuilds(survey: Survey) -> Iterator[Finding]:
             )
 
 
-def _data_problems(report: NodeReport) -> Iterator[str]:
+def _data_problems(report: NodeReport, *, has_lost_data: bool) -> Iterator[str]:
     if report.corrupt_tables:
         yield "has corrupt tables, so other replicas serve those keys; see kvbus verify"
     if report.has_unrepairable_groups:
@@ -281,7 +299,7 @@ def _data_problems(report: NodeReport) -> Iterator[str]:
         yield "has gone back in time, for example to a disk snapshot; it is being rebuilt, and /readyz says why"
     if report.is_rebuilding:
         yield "had its data directory emptied or restored; it is rebuilding from all other owners of its keys"
-    if report.is_learner:
+    if report.is_learner and not has_lost_data:
         yield (
             "has new, restored or corrupt data; it counts towards CP quorums once it has been rebuilt from a "
             "majority of the other nodes, or once all members are up"
@@ -299,7 +317,8 @@ def _missing_replicas(survey: Survey) -> Iterator[Finding]:
         report = survey.reports[node.name]
         if report.is_read_only:
             yield Finding("member", node.name, f"{node.name} {IS_READ_ONLY}")
-        yield from (Finding("copies", node.name, f"{node.name} {each}") for each in _data_problems(report))
+        problems = _data_problems(report, has_lost_data=node.name in survey.losses.members)
+        yield from (Finding("copies", node.name, f"{node.name} {each}") for each in problems)
     nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
     moves = moving_replicas(survey.topology)
     rebuilt = Counter(target for _, source, target in moves if source is None or nodes[source]["status"] == "gone")

@@ -12,6 +12,7 @@ from typing import NamedTuple, cast
 from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.health.probation import culprits
+from kvbus.core.topology.loss_report import LossReport
 from kvbus.errors import ClientError, Unsupported
 
 REPAIRED_KEYS = "ap_repaired_keys_total"
@@ -56,6 +57,10 @@ class NodeReport:
     @property
     def corrupt_tables(self) -> int:
         return self.stats.get("engine_damaged_tables", 0)
+
+    @property
+    def lost_partitions(self) -> int:
+        return self.stats.get("lost_partitions", 0)
 
     @property
     def is_rolled_back(self) -> bool:
@@ -197,6 +202,10 @@ class Survey(NamedTuple):
     members: Sequence[NodeView]
     reports: Mapping[str, NodeReport]
     bad_dcs: Mapping[str, str] = {}
+
+    @property
+    def losses(self) -> LossReport:
+        return LossReport.from_reply(self.topology)
 
 
 def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:

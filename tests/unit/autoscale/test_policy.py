@@ -53,6 +53,8 @@ FAIR: dict[str, Any] = {"load": 0.5}
         (seen((20, {"load": 0.4})), 0, "on target"),
         (seen((20, HIGH), (0.2, {**HIGH, "unavailable": "n2 is down"})), 0, "member away"),
         (seen((20, LOW), (0.2, {**LOW, "unavailable": "n2 is suspect"})), 0, "member away"),
+        (seen((20, {**LOW, "is_data_lost": True})), 0, "data lost"),
+        (seen((20, {**LOW, "is_data_lost": True}), nodes=6), 0, "data lost"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"})), 0, "change under way"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"}), (4, HIGH)), 0, "pause"),
         (seen((20, HIGH), (0.2, {**HIGH, "change": "data move"}), (5.2, HIGH)), 1, "above target"),

@@ -7,7 +7,14 @@ from typing import cast
 
 from kvbus.cli.connection import Progress, moving_replicas
 from kvbus.cli.status.command import status_report
-from kvbus.cli.status.findings import clock_warnings, findings, member_state, replica_set, restart_warnings
+from kvbus.cli.status.findings import (
+    clock_warnings,
+    findings,
+    loss_warnings,
+    member_state,
+    replica_set,
+    restart_warnings,
+)
 from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.monitor import Monitor
@@ -50,6 +57,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "broken_links": [(name, other) for name, others in lost.items() for other in others],
         "findings": [
             *(each._asdict() for each in findings(survey)),
+            *({"about": "writes", "message": warning} for warning in loss_warnings(survey)),
             *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
             *({"about": "quota", "message": warning} for warning in quota_warnings(survey)),
             *({"about": "restarts", "message": warning} for warning in restart_warnings(survey)),

@@ -70,11 +70,13 @@ def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
 
 
 def _notes(nodes: Sequence[NodeView], windows: Mapping[str, StatsWindow]) -> list[RenderableType]:
-    """Describe unavailable nodes, high disk usage, pending hints and repairs."""
+    """Describe lost data, unavailable nodes, high disk usage, pending hints and repairs."""
     notes: list[RenderableType] = []
     repaired: list[str] = []
     reports = {name: NodeReport(stats=window.stats) for name, window in windows.items()}
     recent = {name: window.reports() for name, window in windows.items()}
+    if lost := max((each.lost_partitions for each in reports.values()), default=0):
+        notes.append(Text(f"The data of {lost:,} partitions is lost; run kvbus check.", _BAD))
     for node in nodes:
         report = reports[node.name]
         if problem := member_state(node, report).problem:

@@ -10,7 +10,7 @@ const samples = [];
 /** The most replicas that were waiting to move during the current rebalancing. */
 let mostMoving = 0;
 
-export const isSerious = (finding) => finding.about === "member" || finding.about === "keyspace";
+export const isSerious = (finding) => ["data", "member", "keyspace"].includes(finding.about);
 
 /** Adds a sample to the charts. */
 export function record(cluster) {

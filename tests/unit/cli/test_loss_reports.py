@@ -1,0 +1,181 @@
+"""What replies, findings and ``kvbus accept-loss`` say about the losses in a topology document."""
+
+import json
+from contextlib import contextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from kvbus.cli.cluster import accept_loss
+from kvbus.cli.connection import node_views
+from kvbus.cli.main import app
+from kvbus.cli.status.findings import findings, loss_warnings
+from kvbus.cli.status.survey import NodeReport, Survey
+from kvbus.core.topology import Topology
+from kvbus.core.topology.loss_report import LossReport
+from kvbus.core.topology.losses import NO_LOSSES, GroupLoss, Losses, Outcome
+from kvbus.core.topology.member import Member, MemberHealth
+from kvbus.errors import BadRequest
+
+NAMES = ("n1", "n2", "n3")
+AP = {"mode": "ap", "n": 3, "r": 2, "w": 2, "availability": "always"}
+KEYSPACES = {"default": AP, "bank": {"mode": "cp"}, "locks": {"mode": "cp"}}
+LOST = Losses(
+    groups={2: GroupLoss(Outcome.LOST, 4, {1: "b"}), 6: GroupLoss(Outcome.LOST, 4, {1: "b", 2: "c"})},
+    partitions=frozenset({2, 5}),
+    emptied={2: "c"},
+    epoch=4,
+)
+INCOMPLETE = Losses(groups={0: GroupLoss(Outcome.INCOMPLETE, 4, {0: "a", 1: "b"})}, epoch=4)
+ENDED = Losses(groups={0: GroupLoss(Outcome.RETURNED, 5, {0: "a"}), 2: GroupLoss(Outcome.ACCEPTED, 5, {})}, epoch=4)
+
+
+def topology_with(losses, partitions=8):
+    members = [Member(name=name, peer=name, gossip=name, client=f"tcp://{name}:1") for name in NAMES]
+    table = [NAMES] * partitions
+    topology = Topology(epoch=1, members=members, partitions=partitions, replicas=3, table=table, raft_groups=4)
+    topology.update(replace(topology.state, epoch=5, losses=losses))
+    return topology
+
+
+def survey_with(losses, *, stats=None, silent=(), leaderless=(), partitions=8):
+    topology = topology_with(losses, partitions)
+    reply = topology.document(dict.fromkeys(range(3), "up"), dict.fromkeys(range(3), MemberHealth("up", ())), {})
+    without_leader = {*topology.loss_report().refused, *leaderless}
+    reply["leaders"] = [None if each in without_leader else 0 for each in range(partitions)]
+    members, hello = node_views(reply, "tcp://n1:1"), {"cluster": "kv", "keyspaces": KEYSPACES}
+    reports = {name: NodeReport({"node": name}, reply, stats or {"answered_total": 0}, members) for name in NAMES}
+    return Survey("n1", hello, reply, members, reports | dict.fromkeys(silent, NodeReport()))
+
+
+def test_a_cluster_without_a_loss_reports_none():
+    survey = survey_with(NO_LOSSES)
+    assert "losses" not in survey.topology
+    assert (findings(survey), loss_warnings(survey)) == ([], [])
+
+
+def test_the_reply_lists_every_partition_of_a_lost_group():
+    report = LossReport.from_reply(survey_with(LOST).topology)
+    assert report == LossReport(4, [2, 3, 6, 7], [2, 5], ["n2", "n3"], [], [])
+    assert report.stats() == {"lost_partitions": 5, "incomplete_partitions": 0}
+
+
+def test_lost_data_is_one_finding_that_advises_the_volumes_first():
+    (finding,) = findings(survey_with(LOST))
+    assert finding == (
+        "data",
+        "kv",
+        "data is lost: about 50% of the keys of bank, locks (requests for them are refused) and about 25% of the keys "
+        "of default (they can read as missing), because n2, n3 started without their data; stop these nodes, mount "
+        "their original volumes and start them again; only if the volumes are permanently lost, run kvbus accept-loss "
+        "(see docs/operations/recovery.md)",
+    )
+
+
+@pytest.mark.parametrize(("count", "share"), [(1, "about 1% of"), (511, "about 99% of"), (512, "all keys of")])
+def test_a_share_is_rounded_neither_to_nothing_nor_to_everything(count, share):
+    losses = Losses(partitions=frozenset(range(count)), emptied={0: "a"}, epoch=4)
+    assert findings(survey_with(losses, partitions=512))[0].message.startswith(f"data is lost: {share} ")
+
+
+def test_no_other_finding_advises_giving_data_up_while_data_is_lost():
+    blocked = {"ap_filling": 1, "ap_rebuild_blocked_by_n3": 1}
+    for survey in (survey_with(LOST, stats=blocked), survey_with(LOST, silent=("n2", "n3"), leaderless=[0])):
+        messages = [each.message for each in findings(survey)]
+        assert len(messages) > 1
+        assert not [each for each in messages if "empty data directory" in each or "--cl one" in each]
+
+
+def test_members_of_a_lost_group_are_not_said_to_recover_by_themselves():
+    assert [each.name for each in findings(survey_with(LOST, stats={"cp_learners": 1}))] == ["kv", "n1"]
+
+
+def test_writes_that_may_be_lost_are_only_a_warning():
+    survey = survey_with(INCOMPLETE)
+    assert findings(survey) == []
+    assert loss_warnings(survey) == [
+        "writes may be lost: about 25% of the keys of bank, locks were rebuilt from a minority of their replicas, "
+        "because n1, n2 had lost their data; to dismiss this note, run kvbus accept-loss"
+    ]
+
+
+def test_the_warning_does_not_advise_accepting_another_loss():
+    (warning,) = loss_warnings(survey_with(replace(LOST, groups={**LOST.groups, **INCOMPLETE.groups})))
+    assert "accept-loss" not in warning
+
+
+def test_a_loss_that_has_ended_is_not_reported():
+    survey = survey_with(ENDED)
+    assert (findings(survey), loss_warnings(survey)) == ([], [])
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Return a function that runs the command on a cluster whose surveys are given. The last survey repeats."""
+
+    def run(*surveys, options=("--yes",), error=None):
+        remaining, requests = list(surveys), []
+
+        def admin(operation, fields, deadline_ms):
+            requests.append((operation, fields))
+            if error:
+                raise error
+            return {"epoch": 5}
+
+        @contextmanager
+        def connected(cluster):
+            yield SimpleNamespace(client=SimpleNamespace(admin=admin))
+
+        monkeypatch.setattr(accept_loss, "connected", connected)
+        monkeypatch.setattr(accept_loss, "sleep", lambda seconds: None)
+        monkeypatch.setattr(accept_loss, "survey_cluster", lambda *_: remaining.pop(0) if remaining else surveys[-1])
+        return CliRunner().invoke(app, ["accept-loss", *options]), requests
+
+    return run
+
+
+def test_accept_loss_changes_nothing_if_nothing_is_lost(run):
+    result, requests = run(survey_with(ENDED), options=())
+    assert (result.exit_code, result.output, requests) == (0, "no data is lost, so nothing was changed\n", [])
+
+
+def test_accept_loss_needs_consent(run):
+    result, requests = run(survey_with(LOST), options=())
+    assert (result.exit_code, requests) == (1, [])
+    assert "data is lost: about 50%" in result.stdout
+    assert "add --yes" in result.stderr
+
+
+def test_accept_loss_sends_the_epoch_that_it_has_shown_and_waits_for_the_groups(run):
+    result, requests = run(*[survey_with(LOST)] * 3, survey_with(ENDED), options=("--yes", "-o", "json"))
+    assert (result.exit_code, requests) == (0, [("accept_loss", {"epoch": 4})])
+    assert json.loads(result.stdout) == {
+        "partitions": 8,
+        "lost": {"bank": [2, 3, 6, 7], "locks": [2, 3, 6, 7], "default": [2, 5]},
+        "members": ["n2", "n3"],
+        "incomplete": {},
+        "incomplete_members": [],
+        "accepted": True,
+        "done": True,
+        "restore": "kvbus restore LOCATION --at BACKUP --if-absent --ks bank --ks locks --ks default",
+    }
+
+
+def test_accept_loss_names_the_members_that_a_group_waits_for(run):
+    result, _ = run(survey_with(LOST, silent=["n3"]), options=("--yes", "--timeout", "0"))
+    assert result.exit_code == 1
+    assert result.stderr.endswith("until all their members are up; start n3\n")
+
+
+def test_accept_loss_fails_if_the_node_has_found_a_newer_loss(run):
+    result, _ = run(survey_with(LOST), error=BadRequest("a newer loss has been found"))
+    assert result.exit_code == 1
+    assert "accepted" not in result.output
+
+
+def test_dismissing_the_warning_advises_no_restore(run):
+    result, requests = run(survey_with(INCOMPLETE), survey_with(ENDED))
+    assert (result.exit_code, len(requests)) == (0, 1)
+    assert "restore" not in result.output
