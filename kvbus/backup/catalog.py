@@ -16,6 +16,7 @@ _FUTURE_MS = 60_000
 """A backup counts as dated in the future if it is further ahead of the cluster's time than this."""
 _ID_DIGITS = 8
 _WRONG_DATES = "the dates of the backups contradict their order, so a clock is or was wrong"
+_BEFORE_LOSS = "the last backup from before the cluster lost data"
 
 
 class Retention(NamedTuple):
@@ -76,6 +77,7 @@ class Catalog:
         for dropped in {name: None for old in rotated for name in _lacking(old, new)}:
             for last in _last_backups(rotated, dropped):
                 reasons[last.name] = _lacking_reason(last, new)
+        reasons |= {old.name: _BEFORE_LOSS for old in _last_before_losses(rotated, new)}
         spared: dict[str, list[str]] = {}
         for name, reason in reasons.items():
             if reason:
@@ -84,6 +86,11 @@ class Catalog:
         current = [old for old in rotated if not _lacking(old, new)]
         kept = {old.name for backups in (rotated, current) for old in backups[::-1][: keep - 1]}
         return Retention([name for name, reason in reasons.items() if not reason and name not in kept], spared)
+
+    def before_losses(self, later: Manifest) -> list[Manifest]:
+        """Return the last complete backups from before each loss of data that the cluster of ``later`` had had."""
+        own = [each for each in self.manifests if self._is_same_cluster(each, later) and not each.degraded]
+        return _last_before_losses([each for each in own if each.loss_epoch < later.loss_epoch], later)
 
     def ambiguity(self, keyspaces: Sequence[str], node_ids: Collection[str], now_ms: int) -> str:
         """Return why the newest backup may be the wrong one to restore, or an empty string.
@@ -166,6 +173,21 @@ def _last_backups(backups: Sequence[Manifest], keyspace: str) -> list[Manifest]:
     having = [each for each in backups if keyspace in each.keyspaces]
     candidates = [each for each in having if not each.degraded] or having
     return [each for each in candidates if not any(other.follows(each) for other in candidates)]
+
+
+def _last_before_losses(backups: Sequence[Manifest], later: Manifest) -> list[Manifest]:
+    """Return the last backups of each keyspace from before each loss of data that separates them from ``later``."""
+    periods: dict[int, list[Manifest]] = {}
+    for each in backups:
+        if each.loss_epoch != later.loss_epoch:
+            periods.setdefault(each.loss_epoch, []).append(each)
+    names = {
+        last.name
+        for period in periods.values()
+        for keyspace in {name for each in period for name in each.keyspaces}
+        for last in _last_backups(period, keyspace)
+    }
+    return [each for each in backups if each.name in names]
 
 
 def _lacking(old: Manifest, new: Manifest) -> list[str]:

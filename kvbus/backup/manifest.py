@@ -70,6 +70,7 @@ class Manifest:
         sequence: One above the highest :attr:`position` that the location held when the backup began, or 0 if an
             earlier version took the backup.
         is_point_in_time: Whether all Raft groups were captured at a single point in time.
+        loss_epoch: The last epoch in which the cluster had found a loss of data, or 0.
     """
 
     cluster: str
@@ -79,6 +80,7 @@ class Manifest:
     taken_at_ms: int
     sequence: int = 0
     is_point_in_time: bool
+    loss_epoch: int = 0
     keyspaces: Mapping[str, KeyspaceBackup]
 
     @property
@@ -144,6 +146,7 @@ class Manifest:
                 taken_at_ms=fields["taken_at_ms"],
                 sequence=fields.get("sequence", 0),
                 is_point_in_time=fields["is_point_in_time"],
+                loss_epoch=fields.get("loss_epoch", 0),
                 keyspaces={name: _keyspace(each) for name, each in fields["keyspaces"].items()},
             )
         except (KeyError, TypeError, AttributeError) as error:

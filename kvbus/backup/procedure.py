@@ -8,6 +8,9 @@ other keyspace is backed up separately, and a failure restarts only its unfinish
 
 With ``allows_stale``, partitions that cannot be backed up in these ways are *salvaged*: each is taken from the
 surviving node that has the most of it, without any quorum.
+
+While data is lost, the backup is degraded. It omits the Raft groups that refuse requests. The lost partitions of other
+keyspaces are exported, because they keep accepting writes.
 """
 
 from __future__ import annotations
@@ -70,6 +73,10 @@ class _Pinned(NamedTuple):
     stale: Sequence[int]
     keyspaces: Mapping[str, Reply]
     failure: str
+    lost: Sequence[int] = ()
+
+    def begin_export(self, keyspace: str, partition: int) -> _Exported:
+        return _Exported(keyspace, partition, is_stale=partition in self.stale, is_missing=partition in self.lost)
 
 
 @dataclass(slots=True)
@@ -77,7 +84,7 @@ class _Exported:
     """The stored pages of one partition of one keyspace.
 
     Attributes:
-        is_missing: Whether no replica could be reached. The pages may still hold stray records of the partition.
+        is_missing: Whether all replicas are lost or unreachable. The pages may still hold some of its records.
         has_marker: Whether the pages contain the marker of an unfinished restore.
     """
 
@@ -99,6 +106,8 @@ class Backup:
         self._exported: dict[str, dict[int, _Exported]] = {}
         self._keyspaces: dict[str, Reply] = {}
         self._partitions = 0
+        # A loss that is found during the backup may affect the later pins, so the backup counts as taken after it.
+        self._loss_epoch = 0
         self._first_survey: Survey | None = None
         # The keyspaces that had the marker of an unfinished restore before they were pinned.
         self._restoring: list[str] = []
@@ -121,7 +130,7 @@ class Backup:
         if not first.replies:
             node, error = next(iter(first.errors.items()), ("", None))
             raise NoQuorum(f"no member can be backed up at its client address; {node}: {error}")
-        self._first_survey, self._partitions = first, first.partitions
+        self._first_survey, self._partitions, self._loss_epoch = first, first.partitions, first.losses.epoch
         yield from self._back_up_missing(first)
         if first.errors and not self._options.keyspaces:
             yield from self._back_up_missing((yield from self._confirming_survey()))
@@ -141,6 +150,7 @@ class Backup:
             taken_at_ms=self._first_survey.wall_ms(local_ms),
             sequence=self._options.sequence,
             is_point_in_time=not (self._options.each_group or self._has_salvaged_groups),
+            loss_epoch=self._loss_epoch,
             keyspaces=keyspaces,
         )
 
@@ -254,7 +264,7 @@ class Backup:
                 survey = yield from survey_members(only=self._options.node)
             survey = yield from self._wait_for_leaders(mode, survey)
             leaders = survey.offers(mode)
-            if len(leaders) < self._partitions:
+            if len(leaders) < self._partitions and self._options.allows_stale:
                 self._begin(keyspaces)
                 yield from self._salvage(names, mode, survey)
                 self._has_salvaged_groups = True
@@ -270,6 +280,10 @@ class Backup:
                 name: each for name, each in self._exported.items() if self._keyspaces[name]["mode"] != mode
             }
             self._begin(captured)
+            self._loss_epoch = max(self._loss_epoch, survey.losses.epoch)
+            for name, lost in product(captured, survey.losses.refused):
+                if lost not in leaders:
+                    self._exported[name][lost] = _Exported(name, lost, is_stale=True, is_missing=True)
             errors = yield Parallel([self._export(pinned, sorted(captured)) for pinned in pins])
             if not any(errors):
                 return
@@ -283,13 +297,13 @@ class Backup:
         raise NoQuorum(f"{_ATTEMPTS} attempts to back up {', '.join(names)} failed: {failure}; try again{hint}")
 
     def _wait_for_leaders(self, mode: str, survey: Survey) -> Procedure[Survey]:
-        """Return a survey in which every partition has a leader, unless the partitions may be salvaged."""
+        """Return a survey in which every partition has a leader or is lost, unless the partitions may be salvaged."""
         for _ in range(self._max_idle_rounds(survey)):
-            if len(survey.offers(mode)) == self._partitions:
+            if not survey.count_leaderless(mode):
                 break
             yield Sleep(_RETRY_SECONDS)
             survey = yield from survey_members(only=self._options.node)
-        missing = self._partitions - len(survey.offers(mode))
+        missing = survey.count_leaderless(mode)
         if missing and not (self._options.allows_stale and survey.replies):
             full = ", ".join(node for node, reply in survey.replies.items() if reply.get("room_mib") == 0)
             fixes = [f"free space on the full disks of {full}"] if full else []
@@ -302,7 +316,7 @@ class Backup:
         return survey
 
     def _pin_groups(self, keyspace: str, leaders: Mapping[int, Sequence[str]]) -> Procedure[tuple[list[_Pinned], str]]:
-        """Pin every partition on its Raft leader.
+        """Pin every partition of ``leaders`` on its Raft leader.
 
         Return the pins and an error message. The message is empty if the pins form a complete snapshot.
         """
@@ -320,8 +334,8 @@ class Backup:
                     pauses[node] = reply["pause"]
                     claims += [(term, partition, node) for partition, term in reply["terms"]]
             # A deposed leader may still claim a partition, so the highest term wins.
-            chosen = {partition: node for _, partition, node in sorted(claims)}
-            if len(chosen) < self._partitions:
+            chosen = {partition: node for _, partition, node in sorted(claims) if partition in leaders}
+            if len(chosen) < len(leaders):
                 return [], failure
         pins: list[_Pinned] = yield Parallel(
             [
@@ -466,7 +480,8 @@ class Backup:
                 return _Pinned(node, pin, (), (), {}, f"{node}: {reply.message}")
             if not reply.get("pending"):
                 failure = f"{node}: {reply['reason']}" if len(reply["partitions"]) < len(partitions) else ""
-                return _Pinned(node, pin, reply["partitions"], reply["stale"], reply["keyspaces"], failure)
+                self._loss_epoch, lost = max(self._loss_epoch, reply.get("loss_epoch", 0)), reply.get("lost", ())
+                return _Pinned(node, pin, reply["partitions"], reply["stale"], reply["keyspaces"], failure, lost)
 
     def _export(self, pinned: _Pinned, keyspaces: Sequence[str]) -> Procedure[ClientError | None]:
         """Store all partitions of a pin and release the pin. Stop at the first error, and return it."""
@@ -484,7 +499,7 @@ class Backup:
             selector = {"ks": keyspace, "generation": self._keyspaces[keyspace]["generation"], "partition": partition}
             if self._keyspaces[keyspace].get("typed"):
                 selector["typed"] = True
-            exported, after = _Exported(keyspace, partition, partition in pinned.stale), b""
+            exported, after = pinned.begin_export(keyspace, partition), b""
             while True:
                 request = AdminRequest(
                     pinned.node, "export", {**selector, "pin": pinned.pin, "after": after}, _DEADLINE_MS
@@ -503,7 +518,7 @@ class Backup:
             # A node of an earlier version does not report empty partitions.
             for each in reply.get("empty", ()):
                 empty.add((keyspace, each))
-                self._exported[keyspace][each] = _Exported(keyspace, each, each in pinned.stale)
+                self._exported[keyspace][each] = pinned.begin_export(keyspace, each)
         yield Parallel(storing)
         return None
 

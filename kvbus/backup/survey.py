@@ -10,6 +10,7 @@ from typing import cast
 
 from kvbus.backup.steps import AdminRequest, Discover, Parallel, Procedure, Reply, single
 from kvbus.core.capabilities import Capabilities, reported_capabilities
+from kvbus.core.topology.loss_report import LossReport
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupported
 
 _DEADLINE_MS = 2000
@@ -41,6 +42,11 @@ class Survey:
         """The keyspaces in the newest topology, with their ``mode``, ``settings``, ``generation`` and ``rev_base``."""
         return cast("Mapping[str, Reply]", self._newest.get("keyspaces", {}))
 
+    @property
+    def losses(self) -> LossReport:
+        """The losses of data in the newest topology."""
+        return LossReport.from_reply(self._newest)
+
     def highest_rev_base(self, name: str) -> int:
         """Return the highest ``rev_base`` that a keyspace of this name has, or had before it was dropped."""
         bases = [base for dropped, base in self._newest.get("dropped", ()) if dropped == name]
@@ -57,6 +63,10 @@ class Survey:
             for partition in reply["exportable"].get(mode, ()):
                 offers.setdefault(partition, []).append(node)
         return offers
+
+    def count_leaderless(self, mode: str) -> int:
+        """Return the number of partitions that have no Raft leader, although their data is not known to be lost."""
+        return self.partitions - len(self.offers(mode).keys() | self.losses.refused)
 
     def salvage_candidates(self, mode: str) -> dict[int, list[tuple[Sequence[int], str]]]:
         """Map each partition to the rank and the name of each node that can salvage it, best first."""

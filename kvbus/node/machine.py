@@ -147,7 +147,7 @@ class Node:
         self._wait_queue = wait_queue
         self._watches = watches
         self._watch_relay = watch_relay
-        self._backups = BackupHandler(context, self.modes, self.capabilities)
+        self._backups = BackupHandler(context, self.modes, self.capabilities, self._membership.loss_monitor)
         self._keyspace_cleaner = DroppedKeyspaceCleaner(self.engine, self.topology)
         self._switch_gate = gate = SwitchGate(context, self.modes, mode_table.served_keyspaces)
         self._switches = SwitchHandler(context, self.modes, gate, self._membership, self.unready_reasons)

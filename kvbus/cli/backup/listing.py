@@ -59,6 +59,8 @@ def backups(
     for each in entries:
         for problem in each["problems"]:
             print_stderr(f"{each['name']}: {problem}")
+    if output is not Output.JSON and catalog.manifests:
+        report_earlier_data(catalog, catalog.manifests[-1])
     if not entries:
         print_stderr(f"there is no complete backup in {location}; take one with kvbus backup")
         raise typer.Exit(EXIT_NOT_FOUND)
@@ -85,18 +87,28 @@ def describe(manifest: Manifest) -> dict[str, Any]:
         "bytes": sum(each.size_bytes for each in manifest.objects),
         "point_in_time": manifest.is_point_in_time,
         "degraded": bool(manifest.degraded),
+        "loss_epoch": manifest.loss_epoch,
     }
 
 
 def report_degraded(keyspaces: Mapping[str, KeyspaceBackup]) -> None:
     """Print why these keyspaces of a backup are degraded, if they are."""
     if stale := [name for name, each in keyspaces.items() if each.is_degraded and not each.is_restoring]:
-        print_stderr(f"degraded: too few replicas answered, so {', '.join(stale)} may lack writes")
+        print_stderr(f"degraded: too few replicas answered or had their data, so {', '.join(stale)} may lack writes")
     if restoring := [name for name, each in keyspaces.items() if each.is_restoring]:
         print_stderr(f"degraded: a restore into {', '.join(restoring)} was unfinished when the backup was taken")
     for name, each in keyspaces.items():
         if missing := ", ".join(map(str, each.missing_partitions)):
             print_stderr(f"degraded: no replica was left of these partitions of {name}: {missing}")
+
+
+def report_earlier_data(catalog: Catalog, manifest: Manifest) -> None:
+    """Name the backups that may hold data which the cluster had lost by the time of ``manifest``."""
+    for earlier in catalog.before_losses(manifest):
+        print_stderr(
+            f"backup {manifest.name} was taken after a loss of data; {earlier.name} is the last complete backup of "
+            f"{', '.join(earlier.keyspaces)} from before a loss"
+        )
 
 
 def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, verify: bool) -> dict[str, Any]:

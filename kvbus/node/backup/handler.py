@@ -11,6 +11,7 @@ from functools import partial
 from math import ceil
 from typing import cast
 
+from kvbus.cluster.loss_monitor import LossMonitor
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
 from kvbus.core.keyspace_settings import non_default_settings
@@ -47,9 +48,14 @@ class BackupHandler:
     """The pins of one node. The node calls :meth:`step` only while ``pins`` is not empty."""
 
     def __init__(
-        self, context: ModeContext, modes: Mapping[str, Mode], capabilities: Mapping[str, Capabilities]
+        self,
+        context: ModeContext,
+        modes: Mapping[str, Mode],
+        capabilities: Mapping[str, Capabilities],
+        loss_monitor: LossMonitor,
     ) -> None:
         self._context, self._modes, self._capabilities = context, modes, capabilities
+        self._loss_monitor = loss_monitor
         self.pins: dict[bytes, Pin] = {}
         self._next_slice_at = self._busy_until = 0.0
 
@@ -111,17 +117,24 @@ class BackupHandler:
         room_bytes = 0 if self._context.engine.read_only else reserve_of(self._context.engine).room_bytes
         return {
             "epoch": self._context.topology.epoch,
+            **self._context.topology.loss_report().reply_fields(),
             "keyspaces": {name: self._describe(keyspace) for name, keyspace in self._context.keyspaces.items()},
             "dropped": [[each.name, each.rev_base] for each in self._context.topology.state.dropped if each.rev_base],
             "modes": {name: self._capabilities[name].as_map() for name in self._modes},
             "room_mib": None if room_bytes is None else ceil(room_bytes / (1 << 20)),
             "disk_id": self._context.metrics.resources().get("disk_id"),
             "compresses": getattr(self._context.engine, "compresses", True),
-            "exportable": {name: list(each.exportable()) for name, each in exporters.items()},
+            "exportable": {
+                name: [] if self._may_hide_loss(name) else list(each.exportable()) for name, each in exporters.items()
+            },
             "remains": {
                 name: [[partition, *rank] for partition, rank in each.items()] for name, each in remains.items()
             },
         }
+
+    def _may_hide_loss(self, mode: str) -> bool:
+        """Return whether the mode's replicas may have been rebuilt from empty ones, before that loss is recorded."""
+        return not (self._capabilities[mode].uses_raft_groups or self._loss_monitor.may_end_rebuild())
 
     def _describe(self, keyspace: Keyspace) -> dict[str, object]:
         settings = {name: getattr(keyspace, name) for name in self._capabilities[keyspace.mode].settings}
@@ -156,6 +169,12 @@ class BackupHandler:
     def _take_snapshot(self, pin_id: bytes, pin: Pin, keyspace: Keyspace, prepared: Prepared) -> None:
         if keyspace.space in self._context.topology.dropped_spaces:
             prepared = Prepared((), reason=f"keyspace {keyspace.name} was dropped or switched to another mode")
+        elif len(prepared.stale) < len(prepared.partitions) and self._may_hide_loss(keyspace.mode):
+            prepared = Prepared((), reason="the node's data directory was emptied, and its rebuild has not ended")
+        losses = self._context.topology.state.losses
+        pin.loss_epoch = losses.epoch
+        if not self._capabilities[keyspace.mode].uses_raft_groups:
+            pin.lost = sorted(losses.partitions.intersection(prepared.partitions))
         pin.prepared = prepared
         if self.pins.get(pin_id) is not pin or not prepared.partitions:
             return
@@ -187,8 +206,10 @@ class BackupHandler:
         else:
             partitions, stale, reason = pin.prepared
             keyspaces = {name: self._describe(keyspace) for name, keyspace in pin.keyspaces.items()}
-            fields = {"partitions": list(partitions), "stale": list(stale), "reason": reason}
-            _reply(call, {**fields, "keyspaces": keyspaces}, out)
+            # Earlier versions of the command ignore ``lost``, but a stale partition makes their backup degraded too.
+            fields = {"partitions": list(partitions), "stale": sorted({*stale, *pin.lost}), "reason": reason}
+            losses = {"lost": list(pin.lost), "loss_epoch": pin.loss_epoch} if pin.loss_epoch else {}
+            _reply(call, {**fields, "keyspaces": keyspaces, **losses}, out)
 
     def _export(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
         pin = self.pins.get(_pin_id(fields))

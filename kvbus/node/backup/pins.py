@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import merge
 from math import inf
@@ -92,6 +92,8 @@ class Pin:
         keyspaces: The keyspaces that the snapshot serves, with their settings at the time of the snapshot.
         unapplied: The records of a salvage that take precedence over those in the snapshot.
         unsynced: The result of the preparation while it waits for the snapshot's records to become durable.
+        lost: The partitions whose replicas were all lost when the snapshot was taken.
+        loss_epoch: The last epoch in which a loss had been found by then, or 0.
         waiting: The ``admin.pin`` request that waits for the preparation, and the time at which it is answered anyway.
         exporting: The ``admin.export`` request whose page ``reader`` is reading.
     """
@@ -104,6 +106,8 @@ class Pin:
     snapshot: Snapshot | None = None
     keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     unapplied: Mapping[bytes, bytes] = field(default_factory=dict[bytes, bytes])
+    lost: Sequence[int] = ()
+    loss_epoch: int = 0
     waiting: tuple[Call, float] | None = None
     reader: PageReader | None = None
     exporting: Call | None = None

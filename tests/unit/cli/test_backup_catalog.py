@@ -226,3 +226,36 @@ def test_newest_backup_that_lacks_the_keyspace_is_not_called_empty():
 def test_time_is_ambiguous_if_another_cluster_shared_the_location(others, target, is_ambiguous):
     chosen = backup(3)
     assert bool(Catalog([chosen, *others]).ambiguity_of_time(chosen, target, NOW_MS)) is is_ambiguous
+
+
+def after_loss(epoch, manifest):
+    return replace(manifest, loss_epoch=epoch)
+
+
+@pytest.mark.parametrize("keep", [1, 2, 3])
+@pytest.mark.parametrize("first_loss", range(1, 5))
+def test_keep_never_deletes_the_last_complete_backup_from_before_a_loss(keep, first_loss):
+    kept, second_loss = [], first_loss + 3
+    for at in range(12):
+        epoch = (at >= first_loss) * 5 + (at >= second_loss) * 4
+        new = after_loss(epoch, backup(at, is_degraded=at == first_loss))
+        deleted = retention(new, *kept, keep=keep).deleted
+        kept = [each for each in (*kept, new) if each.name not in deleted]
+    assert [each.taken_at_ms for each in kept] == [first_loss - 1, second_loss - 1, *range(12 - keep, 12)]
+    assert Catalog(kept).before_losses(kept[-1]) == kept[:2]
+
+
+def test_keep_spares_the_last_backup_of_each_keyspace_from_before_a_loss():
+    older, whole, partial = backup(1, default=1, bank=1), backup(2, default=1, bank=1), backup(3, bank=1)
+    salvage, new = backup(4, default=1, bank=1, is_degraded=True), after_loss(7, backup(5, default=1, bank=1))
+    deleted, spared = retention(new, older, whole, partial, salvage)
+    assert (deleted, [*spared.values()]) == ([older.name, salvage.name], [[whole.name, partial.name]])
+
+
+def test_a_loss_in_another_cluster_names_no_backup():
+    new = after_loss(7, backup(5))
+    assert Catalog([backup(1, "xyz"), new]).before_losses(new) == []
+
+
+def test_a_manifest_keeps_its_loss_epoch():
+    assert Manifest.decode(after_loss(7, backup(1)).encode()).loss_epoch == 7
