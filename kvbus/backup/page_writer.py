@@ -11,6 +11,7 @@ from time import time_ns
 from typing import NamedTuple, TypeVar
 
 from kvbus.client import AsyncClient, GetReply, PutReply
+from kvbus.client.api.scan import ScanPage
 from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.page import Page
@@ -32,7 +33,7 @@ _BACKOFF_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
 # that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
 
-Reply = TypeVar("Reply", GetReply, PutReply)
+Reply = TypeVar("Reply", GetReply, PutReply, ScanPage)
 
 
 class BulkClient(AsyncClient):
@@ -52,11 +53,12 @@ class _Row(NamedTuple):
 
 @dataclass(slots=True)
 class Counts:
-    """The number of keys that were written, that had expired, and that ``--if-absent`` left unchanged."""
+    """The number of keys that were written, that had expired, that ``--if-absent`` kept and ``--exact`` deleted."""
 
     restored: int = 0
     expired: int = 0
     present: int = 0
+    deleted: int = 0
 
 
 def local_ms() -> int:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from time import monotonic
 
 from kvbus.backup.driver import Driver
+from kvbus.backup.extra_keys import ExtraKeys
 from kvbus.backup.manifest import Manifest, StoredPage
 from kvbus.backup.page_writer import BulkClient, Counts, PageWriter, local_ms, with_retries
 from kvbus.backup.repository import Repository
@@ -66,6 +67,8 @@ class Restore:
         open_client: Returns a client of the given class that is connected to all members.
         warn: Receives each warning for the user.
         track_progress: Receives the name of a phase and its unit, and yields a ``progress(done, total)`` callback.
+        confirm_deletions: If it is set, the restore also deletes the selected keys that the backup lacks, after all
+            writes. The function receives their number in each keyspace before anything changes, and may raise an error.
     """
 
     repository: Repository
@@ -78,6 +81,7 @@ class Restore:
     open_client: Callable[[type[AsyncClient]], AsyncClient]
     warn: Callable[[str], object]
     track_progress: Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
+    confirm_deletions: Callable[[Mapping[str, int]], object] | None = None
 
     async def run(self, driver: Driver, survey: Survey, value_bytes: int) -> dict[str, Counts]:
         """Restore the keyspaces, and return the counts by target keyspace. ``value_bytes`` is the nodes' limit.
@@ -86,9 +90,22 @@ class Restore:
             KvbusError: A check or a write failed.
         """
         check_targets(self.targets, survey)
+        if self.confirm_deletions is None:
+            return await self._run(driver, survey, value_bytes, None)
+        if degraded := [target.source for target in self.targets if target.backup.is_degraded]:
+            raise ConfigError(
+                f"backup {self.manifest.name} is degraded, so --exact could delete keys of {', '.join(degraded)} that "
+                "the backup has missed; choose another backup with --at, or use --overwrite"
+            )
+        with closing(ExtraKeys(self.prefix, self.clock)) as extra_keys:
+            return await self._run(driver, survey, value_bytes, extra_keys)
+
+    async def _run(
+        self, driver: Driver, survey: Survey, value_bytes: int, extra_keys: ExtraKeys | None
+    ) -> dict[str, Counts]:
         # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
         async with self.open_client(AsyncClient if self.if_absent else BulkClient) as client:
-            targets, size_bytes = self._verify(survey, value_bytes)
+            targets, size_bytes = self._verify(survey, value_bytes, extra_keys)
             markers = await read_markers(client, [each.name for each in self.targets if each.name in survey.keyspaces])
             if not self._marker.is_merge:
                 await self._require_empty(client, markers)
@@ -96,9 +113,12 @@ class Restore:
             targets = [with_overlapping_quorums(each, self.manifest.replicas, survey.replicas) for each in targets]
             for target in targets:
                 self._report_settings(target, survey)
+            if extra_keys is not None and self.confirm_deletions is not None:
+                existing = [each.name for each in targets if each.name in survey.keyspaces]
+                self.confirm_deletions({name: await extra_keys.count(client, name) for name in existing})
             await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
             try:
-                counts = await self._write(client, survey, markers)
+                counts = await self._write(client, survey, markers, extra_keys)
             except ClientError as error:
                 raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
             except ConfigError as error:
@@ -131,7 +151,9 @@ class Restore:
             joined.revisions += page.revisions
         return joined
 
-    def _verify(self, survey: Survey, value_bytes: int) -> tuple[list[Target], dict[bool, int]]:
+    def _verify(
+        self, survey: Survey, value_bytes: int, extra_keys: ExtraKeys | None
+    ) -> tuple[list[Target], dict[bool, int]]:
         """Read every object, and check that the cluster can store the selected values.
 
         Return the targets, with a higher value limit where a new keyspace needs one. Also return the disk space
@@ -143,6 +165,8 @@ class Restore:
             for number, (target, stored) in enumerate(pages):
                 progress(number, len(pages))
                 page = self.repository.read_page(stored)
+                if extra_keys is not None:
+                    extra_keys.add_saved(target.name, page)
                 now_ms = self.clock()
                 rows = [
                     (key, value)
@@ -232,7 +256,8 @@ class Restore:
                     unfinished = " from an unfinished restore of another backup or selection; repeat it with --at, or"
                     raise BadRequest(
                         f"keyspace {name} already has keys{unfinished if marker else ';'} pass --if-absent to restore "
-                        "only missing keys, --overwrite to replace existing ones, or --into to use a new keyspace"
+                        "only missing keys, --overwrite to replace existing ones, --exact to also delete the others, "
+                        "or --into to use a new keyspace"
                     )
             if entries.degraded:
                 raise NoQuorum(
@@ -265,7 +290,7 @@ class Restore:
             self.warn(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
     async def _write(
-        self, client: AsyncClient, survey: Survey, markers: Mapping[str, Sequence[Marker]]
+        self, client: AsyncClient, survey: Survey, markers: Mapping[str, Sequence[Marker]], extra_keys: ExtraKeys | None
     ) -> dict[str, Counts]:
         # The marker of an unfinished restore of other keys must outlast this restore.
         names = [
@@ -306,6 +331,9 @@ class Restore:
             finally:
                 for worker in workers:
                     worker.cancel()
+        if extra_keys is not None:
+            for name, writer in writers.items():
+                writer.counts.deleted = await extra_keys.delete(client, name)
         self._report_rejected(writers)
         await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in names])
         return {name: writer.counts for name, writer in writers.items()}

@@ -72,6 +72,13 @@ class KeyArguments:
         """Return the stored form of the key, which is also the prefix of all keys that begin with its parts."""
         return self._text if self._key is None else self._encode(self._key, connection, deadline_ms)
 
+    def possible_forms(self) -> list[bytes]:
+        """Return the stored forms that the arguments may mean. The form with a hash tag comes first."""
+        if self._key is None:
+            return [self._text.encode(errors="surrogateescape")]
+        choices = ("{" not in self._text, False) if self._hash_tag is None else (self._hash_tag,)
+        return [KeyFormat(self._text, hash_tag=each).encode(self._key) for each in dict.fromkeys(choices)]
+
     def bound(self, given: str, option: str, connection: ClusterConnection, deadline_ms: int) -> str:
         """Return the stored form of a further key. With ``--parts``, it has the syntax of that option."""
         return given if self._key is None else self._encode(self._parse(given, option), connection, deadline_ms)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import signal
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -15,6 +17,7 @@ import typer
 from kvbus.cli.backup.listing import LocationArgument, report_degraded
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
+from kvbus.cli.key_parts import KeyArguments
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.errors import ConfigError
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from kvbus.backup.page_writer import Counts
     from kvbus.backup.repository import Repository
     from kvbus.backup.survey import Survey
+    from kvbus.backup.targets import Target
 
 _TIME = re.compile(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}(?:[T ](?P<clock>[0-9:.]+)(?:Z|[+-][0-9:]+)?)?")
 _SPAN_MS = {0: 86_400_000, 2: 3_600_000, 4: 60_000, 6: 1000}
@@ -34,13 +38,18 @@ _CANDIDATES = 3
 
 
 class _Selection(NamedTuple):
-    """The options that select the keys to restore and the way to write them."""
+    """The options that select the keys to restore and the way to write them.
+
+    With ``--parts``, ``prefixes`` may hold the stored forms both with and without a hash tag.
+    """
 
     keyspaces: Sequence[str]
     into: str | None
-    prefix: bytes
+    prefixes: Sequence[bytes]
     overwrite: bool
     if_absent: bool
+    exact: bool
+    is_confirmed: bool
 
 
 def restore(
@@ -69,6 +78,25 @@ def restore(
     ] = False,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
+    exact: Annotated[
+        bool, typer.Option("--exact", help="Replace existing keys, and delete the selected keys that the backup lacks.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --exact: do not ask for confirmation.")] = False,
+    parts: Annotated[
+        str | None,
+        typer.Option(
+            metavar="JSON",
+            help="Restore only the keys of a collection that begin with these parts, such as '[42]'. --prefix is then "
+            "the collection's prefix.",
+        ),
+    ] = None,
+    hash_tag: Annotated[
+        bool | None,
+        typer.Option(
+            "--hash-tag/--no-hash-tag",
+            help="With --parts, whether the collection has a hash tag. By default, its keys decide.",
+        ),
+    ] = None,
 ) -> None:
     """Restore a backup into a cluster of any size.
 
@@ -79,13 +107,16 @@ def restore(
     """
     if overwrite and if_absent:
         raise typer.BadParameter("--overwrite and --if-absent cannot be combined; omit one of them")
+    if exact and if_absent:
+        raise typer.BadParameter("--exact and --if-absent cannot be combined; omit one of them")
+    prefixes = KeyArguments(prefix, parts, hash_tag, is_prefix=True).possible_forms()
     if into is not None and len(ks or ()) != 1:
         raise typer.BadParameter("--into needs exactly one --ks, which names the keyspace in the backup")
     import asyncio
 
     from kvbus.backup.repository import Repository
 
-    selection = _Selection(ks or (), into, prefix.encode(errors="surrogateescape"), overwrite, if_absent)
+    selection = _Selection(ks or (), into, prefixes, overwrite or exact, if_absent, exact, yes)
     with report_errors(output):
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
@@ -94,19 +125,20 @@ def restore(
     name = manifest.name
     if output is Output.JSON:
         summary = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
-        print_json(
-            {"backup": name, **summary, "keyspaces": {keyspace: asdict(each) for keyspace, each in counts.items()}}
-        )
+        keyspaces = {
+            keyspace: {field: count for field, count in asdict(each).items() if exact or field != "deleted"}
+            for keyspace, each in counts.items()
+        }
+        print_json({"backup": name, **summary, "keyspaces": keyspaces})
     else:
         say(f"backup of cluster {manifest.cluster}, {_summary(manifest)}")
         for keyspace, each in counts.items():
-            skipped = [
-                f", {n:,} {why}" for n, why in ((each.present, "already present"), (each.expired, "expired")) if n
-            ]
-            say(f"{keyspace}: {each.restored:,} keys restored from {name}{''.join(skipped)}")
+            others = {"already present": each.present, "expired": each.expired, "deleted": each.deleted}
+            details = "".join(f", {count:,} {what}" for what, count in others.items() if count)
+            say(f"{keyspace}: {each.restored:,} keys restored from {name}{details}")
     report_degraded({source: manifest.keyspaces[source] for source in ks or manifest.keyspaces})
-    if prefix and not any(each.restored or each.present or each.expired for each in counts.values()):
-        print_stderr(f"no key in the backup starts with {prefix!r}")
+    if prefixes[0] and not any(any(asdict(each).values()) for each in counts.values()):
+        print_stderr(f"no key in the backup starts with {prefix!r}{'' if parts is None else f' and the parts {parts}'}")
         raise typer.Exit(EXIT_NOT_FOUND)
 
 
@@ -142,17 +174,20 @@ async def _restore(
                         print_stderr(_candidates(catalog, survey))
                         raise ConfigError(f"{ambiguity}; nothing was restored; choose a backup with --at NAME")
                     manifest, name = resumed, resumed.name
+            targets = select_targets(manifest, selection.keyspaces, selection.into)
+            prefix = await _stored_prefix(connection, repository, survey, targets, selection.prefixes)
             operation = Restore(
                 repository=repository,
                 manifest=manifest,
-                targets=select_targets(manifest, selection.keyspaces, selection.into),
-                prefix=selection.prefix,
+                targets=targets,
+                prefix=prefix,
                 overwrite=selection.overwrite,
                 if_absent=selection.if_absent,
                 clock=clock,
                 open_client=partial(open_client, connection),
                 warn=print_stderr,
                 track_progress=waiting,
+                confirm_deletions=partial(_confirm, manifest, selection.is_confirmed) if selection.exact else None,
             )
             limits = cast("Mapping[str, int]", connection.hello["limits"])
             return manifest, await operation.run(driver, survey, limits["value_bytes"])
@@ -165,6 +200,47 @@ async def _restore(
             if isinstance(error, MissingManifest):
                 raise CorruptBackup(f"backup {name} cannot be read: {error}; run the same command again") from error
             raise CorruptBackup(f"backup {name} is damaged: {error}; choose an earlier backup with --at") from error
+
+
+async def _stored_prefix(
+    connection: ClusterConnection,
+    repository: Repository,
+    survey: Survey,
+    targets: Sequence[Target],
+    prefixes: Sequence[bytes],
+) -> bytes:
+    """Return the one of ``prefixes`` with which keys of the backup begin, or else keys of the cluster."""
+    from kvbus.cli.backup.connections import open_client
+
+    if len(prefixes) == 1:
+        return prefixes[0]
+    tagged, plain = prefixes
+    for stored in (each for target in targets for each in target.backup.objects):
+        for key in repository.read_page(stored).keys:
+            if key.startswith((tagged, plain)):
+                return tagged if key.startswith(tagged) else plain
+    async with open_client(connection) as client:
+        for target in targets:
+            if target.name in survey.keyspaces:
+                async for _ in client.scan(tagged, limit=1, keyspace=target.name):
+                    return tagged
+    return plain
+
+
+def _confirm(manifest: Manifest, is_confirmed: bool, deletions: Mapping[str, int]) -> None:
+    """Print how many keys ``--exact`` will delete in each keyspace, and ask for confirmation on a terminal."""
+    print_stderr(f"backup {manifest.name} of cluster {manifest.cluster}, {_summary(manifest)}")
+    for keyspace, count in deletions.items():
+        print_stderr(f"{keyspace}: {count:,} key{'s' * (count != 1)} that the backup lacks will be deleted")
+    if is_confirmed or not (sys.stdin and sys.stdin.isatty()):
+        return
+    # The handler of asyncio only cancels the task, so Ctrl-C would not end the question.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        if not typer.confirm("Make the selected keys equal to the backup?", default=False, err=True):
+            raise ConfigError("nothing was restored")
+    finally:
+        signal.signal(signal.SIGINT, handler)
 
 
 async def _interrupted_restore(
@@ -180,9 +256,10 @@ async def _interrupted_restore(
         markers = await read_markers(client, [name for name in names if name in survey.keyspaces])
     for manifest in reversed(catalog.manifests):
         keyspaces = {selection.into or name: name for name in selection.keyspaces or manifest.keyspaces}
-        marker = Marker(manifest.name, keyspaces, selection.prefix, selection.overwrite or selection.if_absent)
-        if any(marker in each for each in markers.values()):
-            return manifest
+        for prefix in selection.prefixes:
+            marker = Marker(manifest.name, keyspaces, prefix, selection.overwrite or selection.if_absent)
+            if any(marker in each for each in markers.values()):
+                return manifest
     return None
 
 

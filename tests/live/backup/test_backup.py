@@ -134,6 +134,28 @@ def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keys
     assert "no key" in kvbus(single, "restore", tmp_path, "--prefix", "typo", code=3)
 
 
+@pytest.mark.parametrize("hash_tag", [False, True])
+def test_exact_restore_with_parts_undoes_the_changes_of_one_tenant(single, tmp_path, hash_tag):
+    prefix, saved = f"order-{hash_tag}/", {(tenant, number): "good" for tenant in (42, 43) for number in range(3)}
+    restore = "restore", tmp_path, "--prefix", prefix, "--exact", "-o", "json", "--parts"
+    with Client(single.addresses, keyspace="bank") as client:
+        orders = client.collection(prefix, hash_tag=hash_tag)
+        orders.put_many(saved)
+        kvbus(single, "backup", tmp_path, "--ks", "bank")
+        orders.clear()
+        orders.put_many({(tenant, 9): "bad" for tenant in (42, 43, 44)})
+        with client.lock("unselected", ttl_ms=6000) as lock:
+            for tenant, restored in ((42, 3), (44, 0)):
+                done = run_kvbus(*map(str, restore), f"[{tenant}]", "--dir", str(single.folder))
+                assert "bank: 1 key that the backup lacks will be deleted" in done.stderr
+                counts = {"restored": restored, "expired": 0, "present": 0, "deleted": 1}
+                assert json.loads(done.stdout)["keyspaces"] == {"bank": counts}
+            # Wait for a renewal, which has to cope with the raised revisions.
+            assert not lock.wait_lost(2500)
+        assert dict(orders.items()) == {(42, 0): "good", (42, 1): "good", (42, 2): "good", (43, 9): "bad"}
+    assert "no key" in kvbus(single, *restore, "[45]", code=3)
+
+
 def test_damage_is_detected_before_the_restore_changes_anything(single, tmp_path):
     fill(single, "bank", 100, b"c/")
     kvbus(single, "backup", tmp_path / "good", "--ks", "bank")

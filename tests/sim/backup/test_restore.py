@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import reduce
 from random import Random
 from types import SimpleNamespace
@@ -12,9 +13,10 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.restore import Restore
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import select_targets
+from kvbus.client.naming import RESULT_PREFIX
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.typed.values import TypedValue
-from kvbus.errors import TooLarge, TooManySiblings, Unauthorized
+from kvbus.errors import ConfigError, NoQuorum, TooLarge, TooManySiblings, Unauthorized
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
@@ -40,7 +42,7 @@ class SavedKeyspace:
         self._pages = dict(zip(entry.objects, driver.pages(entry), strict=True))
         self.client, self.warnings = AwaitableClient(world.client()), []
 
-    def restore(self, into=None, *, if_absent=False):
+    def restore(self, into=None, *, if_absent=False, prefix=b"", confirm_deletions=None):
         async def run(procedure):
             return perform(self._world, procedure)
 
@@ -48,13 +50,14 @@ class SavedKeyspace:
             repository=SimpleNamespace(read_page=self._pages.get, cancel=lambda: None),
             manifest=self._manifest,
             targets=select_targets(self._manifest, ["default"], into),
-            prefix=b"",
+            prefix=prefix,
             overwrite=not if_absent,
             if_absent=if_absent,
             clock=self._world.processes["n1"].clock.wall_ms,
             open_client=lambda client_class: nullcontext(self.client),
             warn=self.warnings.append,
             track_progress=lambda *names: nullcontext(lambda done, total: None),
+            confirm_deletions=confirm_deletions,
         )
         asyncio.run(restore.run(SimpleNamespace(run=run), perform(self._world, survey_members()), 10_240))
 
@@ -162,3 +165,80 @@ def test_the_small_pages_of_a_keyspace_are_restored_in_one_batch():
     saved.restore("copy")
     assert saved.client.calls.count("put_many") == 1
     assert back_up(world, keyspaces=["copy"])[1] == {"copy": rows}
+
+
+def contents(client):
+    replies = {entry.key: client.get(entry.key, any_type=True) for entry in client.scan()}
+    return {key: (sorted(reply.values), reply.typed_value) for key, reply in replies.items()}
+
+
+@pytest.mark.parametrize("prefix", [b"", b"a"])
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_exact_restore_undoes_random_changes_of_the_selected_keys_and_of_no_others(monkeypatch, mode, prefix):
+    monkeypatch.setattr("kvbus.backup.extra_keys._PAGE_KEYS", 3)
+    world, rng = cluster(mode, 1, values={}, typed=True), Random(f"{mode} {prefix}")
+    client = world.client()
+
+    def change_keys():
+        for key in rng.sample([b"%c%d" % (first, number) for first in b"ab" for number in range(20)], 25):
+            client.delete(key)
+            rng.choice(
+                [
+                    lambda key: client.put(key, rng.randbytes(2)),
+                    lambda key: client.put(key, TypedValue(members=frozenset([rng.randbytes(2)]))),
+                    lambda key: client.incr(key, rng.randrange(1, 100)),
+                    lambda key: None,
+                ]
+            )(key)
+
+    change_keys()
+    saved, before, counts = SavedKeyspace(world), contents(client), []
+    change_keys()
+    client.put(RESULT_PREFIX + b"id", b"result")
+    changed = contents(client)
+    kept = {key: each for key, each in changed.items() if key.startswith(RESULT_PREFIX) or not key.startswith(prefix)}
+    saved.client.before["delete"] = interrupt
+    with pytest.raises(Unauthorized, match="the restore is unfinished"):
+        saved.restore(prefix=prefix, confirm_deletions=counts.append)
+    assert {key for key in before if key.startswith(prefix)} <= contents(client).keys(), "it writes before it deletes"
+    saved.restore(prefix=prefix, confirm_deletions=counts.append)
+    assert contents(client) == {key: each for key, each in before.items() if key.startswith(prefix)} | kept
+    assert counts[0] == {"default": len(changed.keys() - before.keys() - kept.keys())} != {"default": 0}
+    assert not client.get(MARKER_KEY).values
+
+
+def test_exact_restore_deletes_the_successor_of_a_value_that_expires_during_the_restore():
+    world = cluster("cp", 1, values={})
+    client = world.client()
+    client.put(b"short", b"saved", ttl_ms=20_000)
+    client.put(b"long", b"saved", ttl_ms=600_000)
+    saved = SavedKeyspace(world)
+    client.put_many({b"short": b"bad", b"long": b"bad"}, raise_on_error=True)
+    saved.restore(confirm_deletions=lambda counts: world.timeline.run(30))
+    assert {entry.key: entry.value for entry in client.scan(with_values=True)} == {b"long": b"saved"}
+
+
+@pytest.mark.parametrize("obstacle", ["degraded backup", "degraded scan", "declined"])
+def test_exact_restore_changes_nothing_unless_it_knows_and_may_delete_the_extra_keys(monkeypatch, obstacle):
+    monkeypatch.setattr("kvbus.backup.page_writer._BACKOFF_SECONDS", ())
+    world = cluster("ap", values={b"a": b"saved"})
+    saved, client = SavedKeyspace(world), world.client("n1")
+    client.put_many({b"a": b"new", b"b": b"new"}, raise_on_error=True, w=3)
+
+    def confirm(counts):
+        if obstacle == "declined":
+            raise ConfigError("declined")
+
+    def lose_two_members():
+        world.kill("n2")
+        world.kill("n3")
+        world.timeline.run(5)
+
+    if obstacle == "degraded backup":
+        keyspaces = saved._manifest.keyspaces
+        keyspaces["default"] = replace(keyspaces["default"], is_degraded=True)
+    elif obstacle == "degraded scan":
+        saved.client.before["scan_page"] = lose_two_members
+    with pytest.raises((ConfigError, NoQuorum), match=r"is degraded|too few replicas|declined"):
+        saved.restore(confirm_deletions=confirm)
+    assert [client.get(key).value for key in (b"a", b"b", MARKER_KEY)] == [b"new", b"new", None]

@@ -164,7 +164,7 @@ def restore_targets(world, name):
         warn=warnings.append,
         track_progress=lambda *names: nullcontext(lambda done, total: None),
     )
-    perform(world, prepare_targets(restore._verify(survey, 10_240)[0], survey, 0, 0), driver)
+    perform(world, prepare_targets(restore._verify(survey, 10_240, None)[0], survey, 0, 0), driver)
     return warnings
 
 

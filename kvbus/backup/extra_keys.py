@@ -1,0 +1,98 @@
+"""The keys that ``restore --exact`` deletes: those that the cluster has and the backup lacks.
+
+The cluster and the backup may be partitioned differently, so their keys come in unrelated orders. The backup's keys are
+therefore kept in a temporary SQLite database, which needs little memory and leaves no file behind after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import contextmanager
+from functools import partial
+from math import inf
+
+from kvbus.backup.page_writer import with_retries
+from kvbus.client import AsyncClient
+from kvbus.client.naming import RESULT_PREFIX
+from kvbus.core.backup.marker import MARKER_KEY
+from kvbus.core.backup.page import Page
+from kvbus.errors import ConfigError
+
+_PAGE_KEYS = 1000
+_CREATE = "CREATE TABLE saved (keyspace, key, expiry_ms, PRIMARY KEY (keyspace, key, expiry_ms)) WITHOUT ROWID"
+_INSERT = "INSERT OR IGNORE INTO saved VALUES (?, ?, ?)"
+_FIND = "SELECT 1 FROM saved WHERE keyspace = ? AND key = ? AND expiry_ms > ?"
+
+
+class ExtraKeys:
+    """Finds the keys with ``prefix`` that have no live value in a backup. ``clock`` returns the cluster's time.
+
+    Every method raises ``ConfigError`` if the temporary file cannot be used.
+    """
+
+    def __init__(self, prefix: bytes, clock: Callable[[], int]) -> None:
+        # Some builds of Python lack this module, and only --exact needs it.
+        try:
+            import sqlite3
+        except ImportError as error:
+            raise ConfigError("--exact needs Python's module sqlite3; use a build of Python that has it") from error
+        self._prefix, self._clock = prefix, clock
+        self._database = sqlite3.connect("")
+        self._database.execute("PRAGMA journal_mode = OFF")
+        self._database.execute(_CREATE)
+
+    def add_saved(self, keyspace: str, page: Page) -> None:
+        """Record a page of the backup that is restored into ``keyspace``."""
+        rows = zip(page.keys, page.expiries_ms, strict=True)
+        selected = ((keyspace, key, expiry_ms or inf) for key, expiry_ms in rows if key.startswith(self._prefix))
+        with self._reporting_errors():
+            self._database.executemany(_INSERT, selected)
+
+    async def count(self, client: AsyncClient, keyspace: str) -> int:
+        """Return the number of extra keys.
+
+        Raises:
+            ClientError: The keyspace cannot be listed completely.
+        """
+        return sum([len(keys) async for keys in self._pages(client, keyspace)])
+
+    async def delete(self, client: AsyncClient, keyspace: str) -> int:
+        """Delete the extra keys, and return their number.
+
+        Raises:
+            ClientError: The keyspace cannot be listed completely, or a delete has failed.
+        """
+        count = 0
+        async for keys in self._pages(client, keyspace):
+            await with_retries([partial(client.delete, key, keyspace=keyspace) for key in keys])
+            count += len(keys)
+        return count
+
+    def close(self) -> None:
+        """Free the temporary file."""
+        self._database.close()
+
+    async def _pages(self, client: AsyncClient, keyspace: str) -> AsyncIterator[list[bytes]]:
+        scan, cursor = partial(client.scan_page, self._prefix, page_keys=_PAGE_KEYS, keyspace=keyspace), None
+        while True:
+            (page,) = await with_retries([partial(scan, cursor=cursor)])
+            assert page is not None, "only a write can be without a reply"
+            if keys := [entry.key for entry in page.entries if self._is_extra(keyspace, entry.key)]:
+                yield keys
+            if (cursor := page.cursor) is None:
+                return
+
+    def _is_extra(self, keyspace: str, key: bytes) -> bool:
+        if key == MARKER_KEY or key.startswith(RESULT_PREFIX):
+            return False
+        with self._reporting_errors():
+            return self._database.execute(_FIND, (keyspace, key, self._clock())).fetchone() is None
+
+    @contextmanager
+    def _reporting_errors(self) -> Generator[None]:
+        try:
+            yield
+        except self._database.OperationalError as error:
+            raise ConfigError(
+                f"the backup's keys do not fit into a temporary file ({error}); set TMPDIR to a directory with space"
+            ) from error
