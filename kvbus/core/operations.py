@@ -219,7 +219,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
         ),
     ),
     "admin.leave": OperationSpec("membership", "admin", ("name", "lost", "force", "cancel", "preview")),
-    "admin.accept_loss": OperationSpec("membership", "admin"),
+    "admin.accept_loss": OperationSpec("membership", "admin", ("epoch",)),
     "admin.weigh": OperationSpec("membership", "admin", ("name", "weight", "preview")),
     "admin.replicas": OperationSpec("membership", "admin", ("replicas", "preview")),
     "admin.drop_keyspace": OperationSpec("membership", "admin", ("name", "generation")),

@@ -111,7 +111,7 @@ def test_last_backup_from_before_an_accepted_loss_stays():
     good = take_backup(world, older := take_backup(world))
     lose_owners(world)
     world.timeline.run(30)
-    order(world, "n1", "accept_loss")
+    order(world, "n1", "accept_loss", epoch=ask(world, "n1", "topology")["losses"]["epoch"])
     world.timeline.run(15)
     assert findings(survey_of(world)) == []
     manifest = take_backup(world, good)
