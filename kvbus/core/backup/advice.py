@@ -5,7 +5,7 @@ SALVAGE_ADVICE = (
     "(see docs/operations/disaster-recovery.md)"
 )
 LOSS_ADVICE = (
-    "stop these nodes, mount their original volumes and start them again; only if the volumes are permanently lost, "
+    "restart these nodes one at a time with their original volumes mounted; only if the volumes are permanently lost, "
     "run kvbus accept-loss (see docs/operations/recovery.md)"
 )
 RECOVERY_ADVICE = (
