@@ -1,0 +1,275 @@
+"""What becomes of a Raft group or an AP partition, for each kind of evidence that its members can report."""
+
+from dataclasses import replace
+
+import pytest
+
+from kvbus.cluster.force_remove import Report, decode_report
+from kvbus.cluster.loss_rules import (
+    DirectoryReport,
+    GroupEvidence,
+    is_accounted_for,
+    record,
+    with_consent,
+    with_emptied_partitions,
+)
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.remains import Remains
+from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.document import Move, decode_document
+from kvbus.core.topology.losses import NO_LOSSES, Consent, GroupLoss, Losses, Outcome
+
+LOST, RETURNED, INCOMPLETE, ACCEPTED = Outcome
+EPOCH = 7
+
+
+def replica(last_index, *, is_learner=False, has_lost=False, has_data=True, first_index=1, term=3):
+    last_term = term if last_index else 0
+    return Remains(
+        is_learner or has_lost, has_lost, has_data and last_index > 0, term, last_term, last_index, first_index
+    )
+
+
+INTACT, BEHIND, UNUSED_VOTER = replica(200), replica(50), replica(0)
+NEW, EMPTIED = replica(0, is_learner=True), replica(0, has_lost=True)
+ROLLED_BACK, VOLUME = replica(50, has_lost=True), replica(200, has_lost=True)
+RECEIVING_SNAPSHOT = replica(200, has_data=False, first_index=201)
+
+
+def witness(first_index):
+    return replica(200, has_data=False, first_index=first_index)
+
+
+def evidence(replicas, losses=NO_LOSSES, size=None):
+    """The directory of member N has the voter id ``vN``, and has lost data if its replica has."""
+    reports = {
+        node: DirectoryReport(f"v{node}", each.has_lost, False, False, {0: each}) for node, each in enumerate(replicas)
+    }
+    return GroupEvidence(0, losses, reports, size or len(replicas))
+
+
+def decide(replicas, losses=NO_LOSSES, witnesses=(), has_keyspaces=True):
+    return evidence(replicas, losses).decide(EPOCH, witnesses, has_keyspaces=has_keyspaces)
+
+
+def outcome(*arguments, **options):
+    loss = decide(*arguments, **options)
+    return loss and loss.outcome
+
+
+def recorded(outcome, voter_ids, term=1000):
+    return Losses(groups={0: GroupLoss(outcome, 5, dict(enumerate(voter_ids)), term)})
+
+
+def consent(*voter_ids, epoch=6, partition=0, is_adoption=False):
+    return (Consent(epoch, frozenset({partition}), voter_ids, is_adoption),)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "expected"),
+    [
+        ([NEW, NEW, NEW], None),
+        ([EMPTIED, EMPTIED, NEW], None),
+        ([EMPTIED, UNUSED_VOTER, UNUSED_VOTER], None),
+        ([EMPTIED, INTACT, BEHIND], None),
+        ([EMPTIED, INTACT], None),
+        ([EMPTIED, EMPTIED, INTACT, BEHIND], None),
+        ([EMPTIED, EMPTIED, INTACT], INCOMPLETE),
+        ([EMPTIED, VOLUME, NEW], INCOMPLETE),
+        ([EMPTIED, EMPTIED, ROLLED_BACK], INCOMPLETE),
+        ([EMPTIED, EMPTIED, EMPTIED, INTACT, INTACT], INCOMPLETE),
+        ([EMPTIED], LOST),
+        ([EMPTIED, EMPTIED, EMPTIED], LOST),
+        ([EMPTIED, EMPTIED, UNUSED_VOTER], LOST),
+        ([EMPTIED, BEHIND, RECEIVING_SNAPSHOT], LOST),
+    ],
+)
+def test_outcome_of_a_first_loss(replicas, expected):
+    assert outcome(replicas) is expected
+
+
+@pytest.mark.parametrize(
+    ("owners", "first_index", "expected"),
+    [
+        ([EMPTIED, BEHIND], 51, None),
+        ([EMPTIED, BEHIND], 52, LOST),
+        ([EMPTIED, ROLLED_BACK], 51, INCOMPLETE),
+        ([EMPTIED, EMPTIED], 1, LOST),
+    ],
+)
+def test_group_is_lost_unless_an_owner_can_get_the_entries_of_the_witness(owners, first_index, expected):
+    assert outcome([*owners, witness(first_index)], witnesses=[2]) is expected
+
+
+@pytest.mark.parametrize(
+    ("replicas", "size", "expected"),
+    [([EMPTIED, INTACT], 3, False), ([EMPTIED, NEW], 3, False), ([INTACT] * 2, 3, True)],
+)
+def test_silent_member_counts_as_having_lost_its_entries(replicas, size, expected):
+    assert evidence(replicas, size=size).keeps_committed_entries() is expected
+
+
+@pytest.mark.parametrize(
+    ("replicas", "witnesses", "expected"),
+    [
+        ([VOLUME, EMPTIED, EMPTIED], (), None),
+        ([VOLUME, ROLLED_BACK, EMPTIED], (), RETURNED),
+        ([VOLUME, VOLUME, EMPTIED, EMPTIED], (), None),
+        ([VOLUME, EMPTIED, witness(100)], [2], RETURNED),
+        ([VOLUME, EMPTIED, EMPTIED], [2], None),
+        ([ROLLED_BACK, EMPTIED, witness(100)], [2], None),
+        ([EMPTIED, witness(1), witness(1)], [1, 2], None),
+    ],
+)
+def test_lost_group_waits_for_a_majority_of_its_volumes(replicas, witnesses, expected):
+    assert outcome(replicas, recorded(LOST, ["a", "b", "c"]), witnesses) is expected
+
+
+def test_image_that_was_outdated_at_the_loss_is_no_returned_volume():
+    assert outcome([VOLUME, ROLLED_BACK, EMPTIED], recorded(LOST, ["a", "v1", "v2"])) is None
+
+
+def test_decision_is_made_once_for_each_set_of_directories():
+    assert outcome([EMPTIED, EMPTIED], recorded(ACCEPTED, ["v0", "v1"])) is None
+    assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "v1"], term=3)) is None
+    assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "earlier"])) is INCOMPLETE
+    assert outcome([EMPTIED, BEHIND, witness(100)], recorded(INCOMPLETE, ["v0"], term=3), [2]) is LOST
+
+
+def test_decision_names_the_lost_directories_and_the_newest_entry_and_skips_all_terms():
+    loss = decide([ROLLED_BACK, EMPTIED, INTACT], recorded(INCOMPLETE, ["a", "b"], term=1 << 30))
+    assert (loss.epoch, loss.directories, loss.position) == (EPOCH, {0: "v0", 1: "v1"}, INTACT.position)
+    assert loss.term > (1 << 30) + 1_000_000
+    assert decide([EMPTIED, EMPTIED, replica(200, term=1 << 30)]).term > (1 << 30) + 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("consents", "expected"),
+    [
+        (consent("v0", "v1", "v2"), ACCEPTED),
+        (consent("v0", "v1"), None),
+        (consent("v0", "v1", "v2", partition=1), None),
+        (consent("v0", "v1", "v2", epoch=5), None),
+    ],
+    ids=["covered", "a further directory", "another partition", "given before the loss"],
+)
+def test_consent_covers_only_the_loss_for_which_it_was_given(consents, expected):
+    assert outcome([EMPTIED] * 3, replace(recorded(LOST, "abc"), consents=consents)) is expected
+
+
+def test_accepted_loss_keeps_only_the_entries_that_an_owner_can_get():
+    losses = Losses(consents=consent("v0", "v1"))
+    assert decide([ROLLED_BACK, EMPTIED, witness(100)], losses, [2]).position == ROLLED_BACK.position
+
+
+@pytest.mark.parametrize(("is_adoption", "expected"), [(False, ACCEPTED), (True, None)])
+def test_group_that_a_force_removal_has_shrunk_needs_a_decision(is_adoption, expected):
+    losses = Losses(consents=consent("v0", is_adoption=is_adoption))
+    assert outcome([EMPTIED, BEHIND], losses) is expected
+    assert evidence([EMPTIED, BEHIND], losses).is_restored() is is_adoption
+    assert outcome([INTACT, BEHIND], losses) is None
+
+
+def test_group_without_keyspaces_needs_no_consent():
+    assert outcome([EMPTIED] * 3, has_keyspaces=False) is ACCEPTED
+
+
+# ── partitions without Raft groups ──
+
+
+def document(losses=NO_LOSSES, **fields):
+    """Return a topology of three members, in which the first two own the only partition."""
+    members = [Member(name=name, client="", peer="", gossip="") for name in ("n1", "n2", "n3")]
+    first = Topology.first(members=members, partitions=1, replicas=2).state
+    return replace(first, owners=((0, 1),), goal=((0, 1),), losses=losses, **fields)
+
+
+def directories(*states):
+    return {
+        node: DirectoryReport(f"v{node}", state in ("emptied", "restored"), state == "emptied", state == "new", {})
+        for node, state in enumerate(states)
+        if state != "silent"
+    }
+
+
+def lost_partition(*voter_ids):
+    return Losses(partitions=frozenset({0}), emptied=dict(enumerate(voter_ids)), epoch=1)
+
+
+@pytest.mark.parametrize(
+    ("other", "is_lost", "may_forget"),
+    [
+        ("emptied", True, False),
+        ("intact", False, True),
+        ("restored", False, True),
+        ("new", False, False),
+        ("silent", False, False),
+    ],
+)
+def test_partition_is_lost_only_if_all_owners_are_emptied(other, is_lost, may_forget):
+    reports = directories("emptied", other, "intact")
+    losses = with_emptied_partitions(document(), reports)
+    assert losses == (replace(lost_partition("v0", "v1"), epoch=2) if is_lost else NO_LOSSES)
+    assert is_accounted_for(document(), 0, 0, reports, diverged=0) is may_forget
+
+
+def test_source_of_a_move_and_a_diverged_owner_still_have_the_partition():
+    moving = document(moves={0: Move(target=1, source=2, epoch=1)})
+    assert with_emptied_partitions(moving, directories("emptied", "emptied", "intact")) == NO_LOSSES
+    assert is_accounted_for(document(), 0, 0, directories("emptied"), diverged=0b10)
+
+
+def test_consent_covers_an_emptied_partition():
+    consented, reports = (
+        with_consent(document(lost_partition("v0", "v1")), [0], ["v0", "v1"]),
+        directories("emptied", "emptied"),
+    )
+    assert (consented.losses.partitions, consented.losses.emptied) == (frozenset(), {})
+    assert with_emptied_partitions(consented, reports) == consented.losses
+    assert is_accounted_for(consented, 0, 0, reports, diverged=0)
+
+
+@pytest.mark.parametrize(
+    ("emptied", "other", "is_back"),
+    [
+        ("ab", "intact", True),
+        (["a", "v1"], "intact", False),
+        ("a", "intact", False),
+        ("ab", "restored", False),
+        ("ab", "silent", False),
+    ],
+)
+def test_partition_is_lost_until_all_its_volumes_have_been_rebuilt(emptied, other, is_back):
+    losses = lost_partition(*emptied)
+    expected = Losses(epoch=1) if is_back else losses
+    assert with_emptied_partitions(document(losses), directories("intact", other)) == expected
+
+
+def test_directory_that_is_emptied_again_is_recorded_before_it_forgets_its_loss():
+    before, reports = document(lost_partition("a", "v1")), directories("emptied", "intact")
+    after = document(with_emptied_partitions(before, reports))
+    assert [is_accounted_for(each, 0, 0, reports, diverged=0) for each in (before, after)] == [False, True]
+
+
+# ── documents and frames ──
+
+
+def test_record_raises_the_revisions_in_one_epoch_and_needs_the_feature():
+    losses = recorded(INCOMPLETE, "ab")
+    after = record(document(), losses, [Keyspace(name=name, mode="cp") for name in "xy"], now_ms=1_800_000_000_000)
+    assert (after.epoch, after.losses, "data_loss" in after.features) == (2, losses, True)
+    assert [each.rev_base for each in after.keyspaces] == [1_800_000_000_000_000] * 2
+
+
+def test_consent_dismisses_a_note_but_leaves_a_lost_group_to_its_members():
+    outcomes = [with_consent(document(recorded(each, "ab")), [0], []).losses.groups[0].outcome for each in Outcome]
+    assert outcomes == [LOST, RETURNED, ACCEPTED, ACCEPTED]
+    assert with_consent(document(recorded(INCOMPLETE, "ab")), [1], []).losses.groups[0].outcome is INCOMPLETE
+
+
+def test_losses_and_reports_survive_their_encodings():
+    losses = replace(lost_partition("a", "b"), groups=recorded(LOST, "ab").groups, consents=consent("a", partition=70))
+    assert decode_document(document(losses).encode()).losses == losses
+    assert b"losses" not in document().encode()
+    report = Report(EPOCH, False, {}, directory=DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}))
+    assert decode_report(report.encode(9)) == (9, report)
