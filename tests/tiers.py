@@ -65,6 +65,7 @@ _NIGHTLY = (
     "sim/torture/test_saved_plans.py",
     "sim/disks/test_damage_matrix.py",
     "sim/disks/test_full_disk_matrix.py",
+    "sim/disks/test_lost_data_in_moves.py",
     "sim/disks/test_lost_data_table.py",
     "sim/disks/test_rollbacks.py",
     "sim/node/test_malformed_frames.py",

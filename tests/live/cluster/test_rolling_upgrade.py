@@ -16,7 +16,7 @@ from time import monotonic, sleep
 import pytest
 
 from kvbus import Client
-from kvbus.errors import KvbusError, Unsupported
+from kvbus.errors import KvbusError, NoQuorum, Unsupported
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness, start_stopped
 from tests.live.bulk_data import (
@@ -32,7 +32,8 @@ from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "2453fcea"
+LATEST_RELEASE = "7a5964f4"
+WITHOUT_AUTOMATIC_JOINS = "2453fcea"
 WITHOUT_ADOPTION = "4c37147a"
 WITHOUT_POSITIONS = "90804ebf"
 WITHOUT_HANG_DETECTION = "48741ce0"
@@ -161,6 +162,7 @@ def upgrade_all(cluster):
         *(
             pytest.param(each, marks=pytest.mark.long)
             for each in (
+                WITHOUT_AUTOMATIC_JOINS,
                 WITHOUT_ADOPTION,
                 WITHOUT_POSITIONS,
                 WITHOUT_HANG_DETECTION,
@@ -177,6 +179,27 @@ def test_no_operation_fails_during_a_rolling_upgrade(tmp_path, release):
         upgrade_all(cluster)
         assert [name for name in cluster.names if identity(cluster, name).keys() & {"filling", "rebuilt_in"}] == []
         assert all(identity(cluster, name)["met_founders"] for name in cluster.names)
+
+
+@pytest.mark.slow
+def test_upgraded_cluster_reports_no_loss_and_refuses_the_keys_of_emptied_owners(tmp_path):
+    with old_cluster(tmp_path, LATEST_RELEASE, nodes=4) as cluster:
+        keys = [b"%d" % number for number in range(200)]
+        with Client(cluster.addresses, keyspace="bank") as client:
+            client.put_many(dict.fromkeys(keys, b"kept"), raise_on_error=True)
+        for name in cluster.names:
+            upgrade(cluster, name)
+        with Client(cluster.node("n4").client, keyspace="bank", routing="direct") as client:
+            assert "losses" not in client.topology()
+            for name in cluster.names[:3]:
+                cluster.stop(name)
+                empty_directory(cluster, name)
+            for name in cluster.names[:3]:
+                start_stopped(ClusterFolder(cluster.folder), name)
+            wait_for(lambda: client.topology().get("losses", {}).get("refused"), seconds=90, pause_seconds=0.2)
+            replies = client.get_many(keys)
+        assert {each.details.get("cause") for each in replies if isinstance(each, NoQuorum)} >= {"data_lost"}
+        assert {each.value for each in replies if not isinstance(each, NoQuorum)} <= {b"kept"}
 
 
 @pytest.mark.slow
