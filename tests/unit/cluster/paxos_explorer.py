@@ -21,6 +21,8 @@ from tests.unit.cluster.stepped_paxos import Node, describe, weigh, weight_in
 _VOTERS, _PROPOSERS = range(3), range(2)
 _ROUND, _RESTART = "starts a round", "restarts"
 _LONGER_THAN_ANY_TIMER_SECONDS = 100.0
+_MAX_EVENTS = 40
+"""A node that reaches new states for longer than this probably has infinitely many."""
 _TIMER_FIELDS = ("_retry_at", "_preemptions", "_round_seconds", "_rng")
 """These fields decide only when a round starts, and the explorer tries every moment."""
 
@@ -137,6 +139,7 @@ class Explorer:
         memory = {name: each for name, each in vars(node.paxos).items() if name not in _TIMER_FIELDS}
         key = (index, index in _PROPOSERS and starts, votes, learned_weight or _frozen([node.disk, memory]))
         if key not in self._positions:
+            assert len(events) <= _MAX_EVENTS, f"repeated messages keep changing the state of n{index + 1}"
             self._positions[key] = len(self._node_states)
             self._node_states.append(NodeState(index, events, votes, learned_weight))
         return self._positions[key], sum({self._bit_of(Message(index, *each)) for each in sent})

@@ -185,7 +185,6 @@ def test_change_that_voters_may_have_accepted_times_out_with_an_unknown_outcome(
     node, ballot = proposer()
     if is_proposed:
         grant(node, 1, PROMISE, ballot)
-    assert node.paxos.has_undecided_proposal() is is_proposed
     node.wait(100.0)
     assert [type(each) for each in node.outcomes] == [error]
 
@@ -205,10 +204,29 @@ def test_change_that_has_become_invalid_is_refused_only_if_it_can_no_longer_be_c
 def test_change_is_not_reported_as_done_when_another_proposers_document_is_chosen():
     node, ballot = proposer()
     grant(node, 1, PROMISE, ballot, accepted=(3, 1), document=A)
-    assert not node.paxos.has_undecided_proposal()
     grant(node, 1, ACCEPTED, ballot)
     assert fields_of(node.wait()[0][1])["epoch"] == 4
     assert not node.outcomes
+
+
+def test_change_is_not_reported_as_possible_while_only_another_proposers_document_was_sent():
+    node, ballot = proposer()
+    grant(node, 1, PROMISE, ballot, accepted=(3, 1), document=A)
+    node.wait(100.0)
+    assert [type(each) for each in node.outcomes] == [NoQuorum]
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_node_that_is_no_acceptor_proposes_its_departure_only_once_it_has_stored_the_proposal(is_disk_full):
+    def with_entry(document, **status):
+        return replace(document, entries=(*document.entries[:3], replace(document.entries[3], **status)))
+
+    node = Node(3, with_entry(replace(second_document(4), owners=((0, 1, 2),)), is_leaving=True))
+    node.is_disk_full = is_disk_full
+    node.request(lambda document: with_entry(document, is_gone=True).next())
+    ballot = start_round(node)
+    accepts = [grant(node, sender, PROMISE, ballot) for sender in (0, 1)]
+    assert any(accepts) is (node.disk.value is not None) is (not is_disk_full)
 
 
 # ── the cluster's first change ──
