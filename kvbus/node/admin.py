@@ -207,6 +207,7 @@ class AdminRequests:
             raise BadRequest(f"this node speaks protocol version {PROTOCOL_VERSION}; send v: {PROTOCOL_VERSION}")
         if isinstance(origin := request.call.origin, ClientOrigin) and origin.details and not origin.details.name:
             origin.details.name = request_fields.text(request.fields, "client", "")[:_CLIENT_NAME_CHARACTERS]
+        grant = origin.grant if isinstance(origin, ClientOrigin) else None
         node, info, limits = self._node, self._node.info, self._node.limits
         replicas = len(node.topology.owners[0])
         keyspaces = [keyspace.with_replicas(replicas) for keyspace in node.keyspaces.values()]
@@ -236,6 +237,7 @@ class AdminRequests:
                 for keyspace in keyspaces
             },
             "modes": {mode: node.capabilities[mode].as_map() for mode in node.modes},
+            **({} if grant is None or grant.keyspaces is None else {"allowed_keyspaces": list(grant.keyspaces)}),
             "partitions": len(node.topology.owners),
             "with_leader": True,
             "fragments": True,

@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -17,6 +18,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from kvbus import Client
 from kvbus.gateway.settings import Address
+from kvbus.security.new_keys import add_client, make_cluster
 from tests.live.http_gateway import Http
 from tests.live.local_cluster import local_cluster
 from tests.programs import output_of
@@ -43,7 +45,14 @@ def client(nodes):
 
 @pytest.fixture(scope="module")
 def url(nodes):
-    command = [Path(sys.executable).with_name("kvbus"), "ui", "--listen", "127.0.0.1:0", "--dir", nodes.folder]
+    with served_console(nodes) as address:
+        yield address
+
+
+@contextmanager
+def served_console(nodes, *options):
+    program = Path(sys.executable).with_name("kvbus")
+    command = [program, *options, "ui", "--listen", "127.0.0.1:0", "--dir", nodes.folder]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process.stdout.readline().strip()
@@ -131,6 +140,19 @@ def test_requests_without_the_token_are_refused(page, url, client):
     page.evaluate("sessionStorage.clear()")
     expect(page.get_by_role("alert")).to_contain_text("needs a token")
     expect(page.locator("#nodes")).to_be_hidden()
+
+
+def test_data_page_offers_only_the_keyspaces_of_an_applications_credentials(tab, tmp_path):
+    make_cluster(keys := tmp_path / "keys")
+    key = add_client(keys, "billing", "write", ["ledger", "missing"])
+    with (
+        local_cluster(tmp_path, nodes=1, settings=KEYSPACES, secure=True) as cluster,
+        served_console(cluster, "--key", key) as address,
+    ):
+        tab.goto(address)
+        tab.get_by_role("link", name="Data").click()
+        expect(tab.locator("#list-status")).to_have_text("No key has this prefix.")
+        expect(tab.locator("#keyspace option")).to_have_text(["ledger (CP)"])
 
 
 def test_markup_in_keys_and_values_stays_text(page, client):

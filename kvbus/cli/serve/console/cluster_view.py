@@ -50,6 +50,7 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         ],
         "keyspaces": _keyspaces(survey, cast("Mapping[str, Fields]", report["keyspaces"])),
         "keyspace_loads": _keyspace_loads(monitor.windows.values(), cast("Mapping[str, Fields]", report["keyspaces"])),
+        "allowed_keyspaces": survey.hello.get("allowed_keyspaces"),
         "owners": [[names[index] for index in row] for row in owners],
         "moves": [(partition, names[target]) for partition, _, target in moving_replicas(survey.topology)],
         "rebalancing": Progress.of(survey.topology).text(leaving, responding.values()),

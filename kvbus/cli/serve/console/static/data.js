@@ -85,7 +85,9 @@ export function reveal(cluster, name, key) {
 
 function fillChoices(cluster) {
   setCluster(cluster);
-  setOptions(keyspace, cluster.keyspaces.map(({ name, mode }) => [name, `${name} (${mode.toUpperCase()})`]));
+  // If the credentials allow no existing keyspace, the refusal of the listing explains that.
+  const allowed = cluster.keyspaces.filter(({ name }) => cluster.allowed_keyspaces?.includes(name));
+  setOptions(keyspace, (allowed.length ? allowed : cluster.keyspaces).map(({ name, mode }) => [name, `${name} (${mode.toUpperCase()})`]));
   setOptions(coordinator, [["", "Automatic"], ...cluster.nodes.map(({ name }) => [name, name])]);
 }
 
