@@ -549,6 +549,28 @@ tests:
             value: 1
       - { eval_time: 19m, expr: 'ALERTS{alertstate="firing"}' }
 
+  - name: a rollout of access rules ends in time, and the next one fails on one member
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x50" }
+      - { series: 'kvbus_build_info{job="kv", instance="n2", cluster="blue"}', values: "1x50" }
+      - { series: 'kvbus_build_info{job="kv", instance="n3", cluster="green"}', values: "1x50" }
+      - { series: 'kvbus_access_rules_digest{job="kv", instance="n1"}', values: "1 2x18 281474976710655x30" }
+      - { series: 'kvbus_access_rules_digest{job="kv", instance="n2"}', values: "1x8 2x30 281474976710655x10" }
+      - { series: 'kvbus_access_rules_digest{job="kv", instance="n3"}', values: "7x50" }
+      - { series: 'kvbus_access_rules_unreadable{job="kv", instance="n2"}', values: "0x19 1x19 0x10" }
+    promql_expr_test:
+      - { eval_time: 8m, expr: 'ALERTS{alertstate="firing"}' }
+      - { eval_time: 19m, expr: 'ALERTS{alertstate="firing"}' }
+      - eval_time: 31m
+        expr: ALERTS{alertstate="firing"}
+        exp_samples:
+          - labels: ALERTS{alertname="KvbusAccessRulesUnreadable", alertstate="firing", severity="warning", job="kv", instance="n2"}
+            value: 1
+          - labels: ALERTS{alertname="KvbusAccessRulesDiffer", alertstate="firing", severity="warning", job="kv", cluster="blue"}
+            value: 1
+      - { eval_time: 42m, expr: 'ALERTS{alertstate="firing"}' }
+
   - name: backups stop, the node restarts, and backups resume
     interval: 1m
     input_series:

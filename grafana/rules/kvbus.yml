@@ -331,6 +331,24 @@ groups:
           summary: "A process without the cluster's credentials is connecting to the peer or gossip port of {{ $labels.instance }}."
           runbook: docs/operations/runbooks.md#kvbusstrangeratpeerport
 
+      - alert: KvbusAccessRulesUnreadable
+        expr: kvbus_access_rules_unreadable == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot read its credentials files. It applies its previous access rules, and could not start again."
+          runbook: docs/operations/runbooks.md#kvbusaccessrulesunreadable
+
+      - alert: KvbusAccessRulesDiffer
+        expr: >-
+          count by (job, namespace, cluster) (count_values by (job, namespace, cluster) ("digest", kvbus_access_rules_digest
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last)) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The members of {{ $labels.cluster }} apply {{ $value }} different versions of the access rules."
+          runbook: docs/operations/runbooks.md#kvbusaccessrulesdiffer
+
       # A node forgets the time when it restarts, so the rule looks back 30 days. A cluster without backups never alerts.
       - alert: KvbusBackupTooOld
         expr: >-

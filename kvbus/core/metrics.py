@@ -137,11 +137,13 @@ class Metrics:
     ``resources`` is a function that returns the current resource statistics of the node's host.
 
     Attributes:
+        access_rules: A function that returns the statistics of a secured node's access rules.
         samples: The samples of the traffic that are being taken.
     """
 
     def __init__(self, resources: Callable[[], dict[str, int]] = dict) -> None:
         self.resources = resources
+        self.access_rules: Callable[[], dict[str, int]] = dict
         self.request_seconds: dict[tuple[str, str, str], Histogram] = {}
         self.quorum_seconds: dict[tuple[str, str], Histogram] = {}
         self.quorum_failures = dict.fromkeys(_QUORUM_FAILURES, 0)

@@ -639,6 +639,7 @@ class Node:
         stats["backup_pins"] = len(self._backups.pins)
         if self.clock is not None:
             stats |= {"clock_offset_ms": self.clock.offset_ms, "clock_confirmed": int(self.clock.is_confirmed)}
+        stats |= self.metrics.access_rules()
         stats["topology_epoch"] = self.topology.epoch
         stats["moving_replicas"] = len(pending_moves(self.topology.state))
         return stats | self.topology.loss_report().stats() | self._membership.stats()

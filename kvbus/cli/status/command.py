@@ -16,6 +16,7 @@ from kvbus.cli.options import (
 from kvbus.cli.output import Output, print_json, print_styled, report_errors, size_text, table
 from kvbus.cli.status.findings import (
     STYLES,
+    access_warnings,
     clock_warnings,
     disk_warnings,
     findings,
@@ -128,6 +129,7 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
         *disk_warnings(survey),
         *quota_warnings(survey),
         *restart_warnings(survey),
+        *access_warnings(survey),
         *clock_warnings(survey),
     ):
         yield warning, "yellow"

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
+from kvbus.cli.status.access_rules import Difference, rule_difference, unreadable_rules
 from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey, hint_holders, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
@@ -61,6 +62,7 @@ def findings(survey: Survey) -> list[Finding]:
         *_bad_dc_links(survey),
         *_blocked_rebuilds(survey),
         *_missing_replicas(survey),
+        *_access_problems(survey),
         *wrong_clocks(survey),
         *_collection_backlogs(survey),
     ]
@@ -102,6 +104,26 @@ def clock_warnings(survey: Survey) -> list[str]:
         for name, seconds in skewed_clocks(survey.reports).items()
         if name not in reported
     ]
+
+
+def access_warnings(survey: Survey) -> list[str]:
+    """Return a warning if the members have different access rules, unless a finding already reports that."""
+    difference = rule_difference(survey)
+    return [] if difference is None or difference.is_lasting else [_difference_text(difference)]
+
+
+def _access_problems(survey: Survey) -> Iterator[Finding]:
+    yield from (Finding("member", name, message) for name, message in unreadable_rules(survey))
+    if (difference := rule_difference(survey)) is not None and difference.is_lasting:
+        yield Finding("member", difference.versions[-1][0], _difference_text(difference))
+
+
+def _difference_text(difference: Difference) -> str:
+    newest, *others = map(names, difference.versions)
+    return (
+        f"the access rules of {newest} differ from those of {', and from those of '.join(others)}; copy the current "
+        "clients.toml to all members"
+    )
 
 
 def names(all_names: Sequence[str]) -> str:

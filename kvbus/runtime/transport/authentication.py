@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from hashlib import sha256
 from math import inf
 from pathlib import Path
 
@@ -46,6 +47,15 @@ _REVOKED = RevokedGrant()
 def handshake_serial(user_id: str) -> int:
     """Return the serial number of the handshake that was given this ZAP user id."""
     return int(user_id[_KEY_CHARACTERS:])
+
+
+def _digest_of(grants: Mapping[bytes, Grant]) -> int:
+    """Return a hash of what the rules permit. It ignores names and order, and fits into a Prometheus sample."""
+    rules = [
+        (key, grant.role, None if grant.keyspaces is None else sorted(set(grant.keyspaces)))
+        for key, grant in sorted(grants.items())
+    ]
+    return int.from_bytes(sha256(ascii(rules).encode()).digest()[:6])
 
 
 class ClusterKeys:
@@ -92,8 +102,11 @@ class Authenticator:
         self._context = context
         self._folder = folder
         self._log = log
-        self._grants = client_grants(folder)
         self._loaded_signatures = self._file_signatures()
+        self._grants = client_grants(folder)
+        self._is_unreadable = False
+        # The digest of the grants, and the time since which they have been in force. The first poll sets that time.
+        self._digest, self._applied_at = _digest_of(self._grants), inf
         self._monitors: dict[str, zmq.Socket[bytes]] = {}
         self._checked_at = 0.0
         self._had_old_key_at = -inf
@@ -135,11 +148,20 @@ class Authenticator:
             if len(self.keys.pairs) > 1:
                 self._had_old_key_at = now
             self._reload_if_changed()
+            self._applied_at = min(self._applied_at, now)
         while has_message(self._handler):
             self._answer(self._handler.recv_multipart(zmq.NOBLOCK), next_serial)
         for port, monitor in self._monitors.items():
             for _, error in monitor_events(monitor):
                 self.handshake_failed(port, error)
+
+    def stats(self) -> dict[str, int]:
+        """Return the state of the access rules, by which an operator can compare the members."""
+        return {
+            "access_rules_unreadable": int(self._is_unreadable),
+            "access_rules_digest": self._digest,
+            "access_rules_age_seconds": int(max(self._checked_at - self._applied_at, 0)),
+        }
 
     def handshake_failed(self, port: str, error: int) -> None:
         """Count and log a handshake that libzmq rejected with a protocol error."""
@@ -191,16 +213,22 @@ class Authenticator:
 
     def _reload_if_changed(self) -> None:
         signatures = self._file_signatures()
-        if signatures == self._loaded_signatures:
+        has_changed = signatures != self._loaded_signatures
+        # A read can fail for a reason outside the file, such as a lack of file descriptors.
+        if not (has_changed or self._is_unreadable):
             return
         self._loaded_signatures = signatures
         try:
             pairs, grants = cluster_keys(self._folder), client_grants(self._folder)
         except ConfigError as error:
             # The previously loaded credentials remain in effect.
-            self._log("keys_not_read", {"reason": str(error)})
+            self._is_unreadable = True
+            if has_changed:
+                self._log("keys_not_read", {"reason": str(error)})
             return
         self.keys.update(pairs)
-        self._grants = grants
+        self._grants, self._is_unreadable = grants, False
+        if (digest := _digest_of(grants)) != self._digest:
+            self._digest, self._applied_at = digest, self._checked_at
         names = sorted({grant.name for grant in grants.values()})
         self._log("keys_read", {"clients": names, "cluster_keys": len(self.keys.pairs)})

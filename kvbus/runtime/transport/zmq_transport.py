@@ -155,6 +155,7 @@ class ZmqTransport:
         try:
             self._authenticator = None if keys is None else Authenticator(self._context, keys, log)
             if self._authenticator is not None:
+                metrics.access_rules = self._authenticator.stats
                 self._authenticator.require_authentication(self._client_socket, "client")
                 self._authenticator.require_authentication(self._peer_socket, "peer")
                 self._authenticator.require_authentication(publisher, "gossip")
@@ -405,12 +406,13 @@ class ZmqTransport:
         return authentication + handshakes + [link.dialer.descriptor for link in links]
 
     def counters(self) -> dict[str, int]:
-        """Return the counters of dropped messages, rejections and injected faults."""
+        """Return the counters of dropped messages, rejections and injected faults, and the state of the rules."""
         return {
             "dropped_replies_total": self._client_port.dropped_replies_total,
             "dropped_peer_messages_total": self._peer_port.dropped_messages_total,
             "peer_refusals_total": self._peer_port.refusals_total,
             "unauthorized_total": self._unauthorized_total,
+            **self._metrics.access_rules(),
             **(self._faults.counters() if self._faults is not None else {}),
         }
 

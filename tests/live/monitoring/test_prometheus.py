@@ -72,6 +72,7 @@ def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
                 sleep(2)
             assert [each for each in panel_expressions("5s") if not prometheus.ask(each)] == []
             without_samples = [name for name in sorted(metrics_asked_for()) if not prometheus.ask(name)]
-            assert without_samples == ["kvbus_refused_connections_total"], "only a secured cluster refuses connections"
+            secured = ["kvbus_access_rules_digest", "kvbus_access_rules_unreadable", "kvbus_refused_connections_total"]
+            assert without_samples == secured, "only a secured cluster has these metrics"
         finally:
             prometheus.close()

@@ -18,6 +18,7 @@ from kvbus.local.temporary import TemporaryCluster
 from kvbus.security import new_keys
 from kvbus.security.key_files import client_key
 from tests.live import polling
+from tests.live.local_cluster import run_kvbus
 
 SOON_SECONDS = 2.0
 PATIENCE_SECONDS = 15.0
@@ -129,16 +130,20 @@ def test_revoked_key_is_rejected_promptly(locked: TemporaryCluster) -> None:
         wait_for(lambda: not guest.get(b"auth/guest"))
 
 
-def test_invalid_clients_file_is_ignored(locked: TemporaryCluster) -> None:
+def test_invalid_clients_file_is_ignored_and_reported(locked: TemporaryCluster) -> None:
     clients = locked.folder / "keys" / "clients.toml"
     before = clients.read_text()
+    command = "--key", str(clients.with_name("admin.key")), "check", "--connect", locked.nodes["n1"].client
     try:
         clients.write_text("[admin\n")
         wait_for(lambda: all_logged(locked, '"keys_not_read"'))
         with locked.cluster_client() as client:
             client.put(b"auth/broken", b"1")
+        check = run_kvbus(*command)
+        assert (check.returncode, check.stdout.count("cannot read its clients.toml")) == (1, len(locked.nodes))
     finally:
         clients.write_text(before)
+    wait_for(lambda: run_kvbus(*command).returncode == 0)
 
 
 class Load:
