@@ -77,7 +77,7 @@ AREAS = {
         files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
         tests=(
             *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
-            *_in("unit/client", "test_lock_reuse test_overload_retries test_per_key_order test_state_machine"),
+            *_in("unit/client", "test_lease_rules test_overload_retries test_per_key_order test_state_machine"),
             *_in("sim/client", "test_lock test_lock_objects test_semaphores"),
         ),
     ),

@@ -6,7 +6,10 @@ from random import Random
 
 import pytest
 
+from kvbus.core.tick import Tick
+from kvbus.node.group_commit import GroupCommit
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.syncer import VirtualSyncer
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.log import commit_log
 from kvbus_storage.log.format import Kind, LogRecord
@@ -84,5 +87,24 @@ def test_record_refers_to_no_entry_of_a_closed_segment_while_the_next_one_cannot
     engine.commit()
     engine.raft_log.apply(7, 2, [b"key"], [b"revision" + value])
     engine.commit()
-    settle(engine, worker)
+    for _ in range(5):
+        worker.work()
     assert state_of(opened(disk.kill(), OPTIONS, Clock())[0]) == {b"key": b"revision" + value}
+
+
+def test_record_refers_to_no_entry_of_a_segment_that_closes_after_its_fsync():
+    disk, value = MemoryDisk(), VALUES["random"][0]
+    engine, _ = opened(disk, TINY, Clock())
+    engine.apply([b"small"], [b"opens the segment"])
+    engine.commit()
+    syncer = VirtualSyncer(lambda end: None, lambda: None)
+    commits = GroupCommit(engine, {}, syncer)
+    engine.raft_log.append(7, 1, [1], [value])
+    engine.begin_commit()
+    assert engine.log_state.is_rotating
+    engine.raft_log.apply(7, 1, [b"key"], [b"revision" + value])
+    while engine.is_syncing:
+        syncer.has_ended = syncer.is_busy
+        commits.report(Tick(0.0, 0))
+        engine.begin_commit()
+    assert state_of(opened(disk.kill(), TINY, Clock())[0])[b"key"] == b"revision" + value
