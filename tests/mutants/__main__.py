@@ -1,4 +1,4 @@
-"""The mutation test runner, ``python -m tests.mutants``. It injects each bug and reports which seed detects it."""
+"""``python -m tests.mutants [NAME...]`` injects each bug and reports which test, plan or seed detects it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from time import monotonic
 
 from rich.console import Console
@@ -14,31 +13,20 @@ from rich.table import Table
 
 from tests.mutants.catalogue import CATALOGUE
 from tests.mutants.planting import Mutant
+from tests.mutants.trial import Outcome
 from tests.programs import run_program
 
 SEEDS = 200
 
 
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """The result for one mutant. ``seed`` is None if the mutant was not detected."""
-
-    seed: int | None
-    by: str
-    seconds: float
-
-
-def try_out(mutant: Mutant) -> Trial:
-    """Run one trial in a separate process, because an injected bug cannot be removed."""
+def try_out(mutant: Mutant) -> tuple[Outcome, float]:
+    """Run one trial in a separate process, and return its outcome and its duration in seconds."""
     begun = monotonic()
-    command = [sys.executable, "-m", "tests.mutants.trial", mutant.name, str(SEEDS)]
-    run = run_program(*command)
+    run = run_program(sys.executable, "-m", "tests.mutants.trial", mutant.name, str(SEEDS))
     if run.returncode:
         reason = run.stderr.strip().rpartition("\n")[2] or f"the trial exited with status {run.returncode}"
-        return Trial(None, reason, monotonic() - begun)
-    found = json.loads(run.stdout)
-    by = found["reason"] if found["seed"] is None else ", ".join(found["checkers"])
-    return Trial(found["seed"], by, monotonic() - begun)
+        return Outcome("", reason), monotonic() - begun
+    return Outcome(*json.loads(run.stdout)), monotonic() - begun
 
 
 def main() -> int:
@@ -48,18 +36,15 @@ def main() -> int:
     if len(chosen) < len(names):
         print(f"not in the catalogue: {', '.join({*names} - {each.name for each in chosen})}")
         return 2
-    table = Table("mutant", "what is wrong", "caught", "at seed", "by", "s", title=f"planted bugs, {SEEDS} seeds each")
+    table, caught = Table("mutant", "what is wrong", "caught in", "by", "s", title="injected bugs"), 0
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        trials: list[Trial] = []
-        for mutant, trial in zip(chosen, pool.map(try_out, chosen), strict=True):
-            trials.append(trial)
-            outcome = f"NOT CAUGHT: {trial.by}" if trial.seed is None else "caught"
-            print(f"{len(trials)} of {len(chosen)}: {mutant.name} {outcome}", file=sys.stderr, flush=True)
-    for mutant, trial in zip(chosen, trials, strict=True):
-        word = "[red]NOT CAUGHT[/]" if trial.seed is None else "caught"
-        table.add_row(mutant.name, mutant.what, word, str(trial.seed or ""), trial.by, f"{trial.seconds:.1f}")
+        for number, (mutant, (outcome, seconds)) in enumerate(zip(chosen, pool.map(try_out, chosen), strict=True), 1):
+            caught += bool(outcome.caught_in)
+            progress = f"caught in {outcome.caught_in}" if outcome.caught_in else f"NOT CAUGHT: {outcome.details}"
+            print(f"{number} of {len(chosen)}: {mutant.name} {progress}", file=sys.stderr, flush=True)
+            place = outcome.caught_in or "[red]NOT CAUGHT[/]"
+            table.add_row(mutant.name, mutant.what, place, outcome.details, f"{seconds:.1f}")
     Console(width=140).print(table)
-    caught = sum(1 for trial in trials if trial.seed is not None)
     print(f"{caught} of {len(chosen)} caught")
     return 0 if caught == len(chosen) else 1
 

@@ -44,6 +44,6 @@ MUTANTS = [
     ),
     Mutant(
         "salvage-skips-log", "a salvage lacks an acknowledged CP write", salvage_ignores_unapplied_entries,
-        by=("backups",), theme=SWARM, first_seed=2493,
+        test="tests/sim/backup/test_salvage.py::test_unapplied_deletes_and_conditions_take_effect",
     ),
 ]  # fmt: skip

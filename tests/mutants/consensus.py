@@ -103,12 +103,12 @@ def learners_count() -> None:
     """A learner, which may have lost its state, votes and acknowledges entries like a voter."""
     original = quorum.quorum_value
 
-    def reached(values: Any, learners: Any) -> Any:
-        return original(values, [False] * len(values))
+    def reached(values: Any, learners: Any, abstainers: Any = ()) -> Any:
+        return original(values, [False] * len(values), abstainers)
 
     replace_function(original, reached)
-    is_won_with = quorum.VoteTally.add_vote
-    replace_method(quorum.VoteTally, "add_vote", lambda self, member, _: is_won_with(self, member, False))
+    add_vote = quorum.VoteTally.add_vote
+    replace_method(quorum.VoteTally, "add_vote", lambda self, member, _, *rest: add_vote(self, member, False, *rest))
 
 
 def emptied_replica_votes() -> None:

@@ -25,6 +25,6 @@ def answers_from_a_put_in_flight():
 MUTANTS = [
     Mutant(
         "get-from-earlier-put", "a put that was sent before a get was issued answers that get",
-        answers_from_a_put_in_flight, by=("hot key",), theme=SWARM, first_seed=2,
+        answers_from_a_put_in_flight, by=("hot key",), theme=SWARM,
     ),
 ]  # fmt: skip

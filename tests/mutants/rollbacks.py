@@ -11,7 +11,7 @@ from kvbus.node.identity import IdentityFile
 from kvbus.torture.plan import SWARM
 from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
 from kvbus_storage.log import format as log_format
-from tests.mutants.planting import Mutant, replace_function, replace_method
+from tests.mutants.planting import Mutant, replace_constant, replace_function, replace_method
 
 _TESTS = "tests/sim/disks/test_rollbacks.py"
 
@@ -69,7 +69,7 @@ def only_epochs_are_compared() -> None:
     """A node accepts a late volume, and takes its document if that has a higher epoch."""
     replace_function(lineage.supersedes, lambda offered, known, own: offered.epoch > known.epoch)
     replace_method(Handshake, "_refuse_late_adoption", lambda self, hello: None)
-    vars(changes)["_YEAR_2025_SECONDS"] = 1 << 40
+    replace_constant(changes, "_YEAR_2025_SECONDS", 1 << 40)
 
 
 def unseen_starts_are_ignored() -> None:
@@ -97,23 +97,23 @@ def diverged_member_is_awaited() -> None:
 MUTANTS = [
     Mutant(
         "rebuild-keeps-image", "a rolled-back node brings deleted keys back", image_records_are_kept,
-        by=("durable",), theme=SWARM, first_seed=84,
+        by=("durable",), theme=SWARM,
     ),
     Mutant(
         "adopted-accepts-original", "an adopted cluster links to its original", lineages_share_ids,
-        by=("restored",), theme=SWARM, first_seed=32,
+        by=("restored",), theme=SWARM,
     ),
     Mutant(
         "earlier-lineage-wins", "a late volume rewinds an adopted cluster", only_epochs_are_compared,
-        by=("restored",), theme=SWARM, first_seed=32,
+        by=("restored",), theme=SWARM,
     ),
     Mutant(
         "incarnation-is-reused", "a rebuilt node reuses an incarnation", unseen_starts_are_ignored,
-        by=("restored",), theme=SWARM, first_seed=100,
+        by=("restored",), theme=SWARM,
     ),
     Mutant(
         "clone-is-accepted", "a clone displaces a running member", clone_is_accepted,
-        by=("rebuilds",), theme=SWARM, first_seed=202,
+        test="tests/unit/wire/test_handshake_rules.py::test_second_process_of_a_linked_member_is_refused",
     ),
     Mutant(
         "diverged-is-awaited", "a diverged node takes the majority down", diverged_member_is_awaited,

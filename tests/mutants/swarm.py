@@ -144,11 +144,11 @@ def clock_is_trusted() -> None:
 MUTANTS = [
     Mutant(
         "clock-is-trusted", "one wrong clock makes values expire early", clock_is_trusted,
-        by=("durable", "locked"), theme=SWARM, first_seed=19,
+        by=("durable", "locked"), theme=SWARM,
     ),
     Mutant(
         "backup-does-not-pause", "a backup has a CP write without its predecessor", backup_does_not_pause,
-        by=("backups",), theme=SWARM, first_seed=702,
+        test="tests/sim/backup/test_backup.py::test_backups_that_start_together_each_capture_a_point_in_time",
     ),
     Mutant(
         "backup-trusts-one-owner", "a backup lacks an acknowledged AP write", backup_trusts_one_owner,
@@ -160,19 +160,19 @@ MUTANTS = [
     ),
     Mutant(
         "keyspace-mode-race", "one keyspace is added in two modes at once", keyspace_checked_too_early,
-        by=("keyspaces",), theme=SWARM, first_seed=33,
+        by=("keyspaces",), theme=SWARM,
     ),
     Mutant(
         "corrupt-source-is-kept", "a rebalance waits for a corrupt source forever", corrupt_source_is_kept,
-        by=("recovered",), theme=SWARM, first_seed=26,
+        test="tests/sim/disks/test_ap_rebalancing_with_corruption.py::test_a_corrupt_source_is_decommissioned",
     ),
     Mutant(
         "touches-merge-by-bytes", "a merge discards an acknowledged touch", touches_merge_by_bytes,
-        by=("touched",), theme=SWARM, first_seed=215,
+        test="tests/unit/ap/test_touch_merge.py::test_concurrent_touches_yield_the_documented_expiry",
     ),
     Mutant(
         "reused-name-keeps-prefix", "dropped data return under a reused name", reused_name_keeps_its_prefix,
-        by=("dropped",), theme=SWARM, first_seed=221,
+        test="tests/sim/keyspaces/test_dropped_keyspaces.py::test_dropped_data_never_return_from_an_absent_member",
     ),
     Mutant(
         "founding-replicas-lost", "nodes cannot restart after kvbus replicas", founding_replicas_are_forgotten,

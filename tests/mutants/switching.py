@@ -7,7 +7,6 @@ from dataclasses import replace
 from kvbus.core.topology import switch
 from kvbus.node.switch.gate import SwitchGate
 from kvbus.switch import procedure
-from kvbus.torture.plan import SWARM
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -78,7 +77,7 @@ MUTANTS = [
     ),
     Mutant(
         "switch-serves-reads", "a frozen member returns an old value", reads_are_not_paused,
-        by=("switched",), theme=SWARM, first_seed=6497,
+        test=f"{_TESTS}test_member_that_misses_the_commit_serves_no_old_value",
     ),
     Mutant(
         "switch-does-not-drain", "a write is acknowledged after the last pass", confirms_before_draining,

@@ -163,16 +163,14 @@ def collected_by_timer() -> None:
 
 
 MUTANTS = [
-    Mutant("recovered-tail-unsynced", "recovery does not fsync the log tail", recovered_tail_unsynced, first_seed=33),
+    Mutant("recovered-tail-unsynced", "recovery does not fsync the log tail", recovered_tail_unsynced),
     Mutant("lost-dot", "a record's context omits a sibling's dot", lost_dot),
     Mutant("vector-in-reply", "a put returns the whole record's vector clock", vector_in_reply),
     Mutant("skipped-sync", "the log is never synced", skipped_sync),
     Mutant("w-counted-wrong", "a quorum needs one node fewer than W or R", w_counted_wrong),
     Mutant("replay-skipped", "recovery skips the last log segment", replay_skipped),
     Mutant("epoch-reused", "a node reuses its epochs after a crash", epoch_reused),
-    Mutant(
-        "failed-index-acknowledged", "an ack hides the operations that failed", failed_index_acknowledged, first_seed=24
-    ),
+    Mutant("failed-index-acknowledged", "an ack hides the operations that failed", failed_index_acknowledged),
     Mutant("promised-before-durable", "replies do not wait for the commit log", promised_before_durable),
     Mutant("own-copy-counted-twice", "W counts one node twice", own_copy_counted_twice),
     Mutant(

@@ -1,52 +1,66 @@
-"""The trial of one mutant. It runs campaign seeds in a separate process until a seed detects the mutant."""
+"""The trial of one mutant. It needs a process of its own, because an injected bug cannot be removed."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout
+from typing import NamedTuple
 
 import pytest
 
 from kvbus.torture.campaign import Campaign, prepare
+from kvbus.torture.plan import Plan, read_plan
 from kvbus.torture.run import run_plan
 from tests.mutants.catalogue import CATALOGUE
-from tests.mutants.planting import Mutant
+from tests.mutants.planting import OWN_ERRORS, Mutant
 
 
-def catch(mutant: Mutant, seeds: Sequence[int]) -> dict[str, object]:
-    """Inject the bug, and return the first seed that detects it and the checkers that failed.
+class Outcome(NamedTuple):
+    """``caught_in`` names the run that has detected the mutant, or is empty. ``details`` names the reason."""
 
-    Only the checkers in ``mutant.by`` count. The seed is None if the bug is not detected.
-    """
+    caught_in: str
+    details: str
+
+
+def catch(mutant: Mutant, seeds: Sequence[int]) -> Outcome:
+    """Inject the bug, and run its test, or its plan and then the seeds, until one of them detects the bug."""
     mutant.plant()
-    if mutant.test:
-        return _run_test(mutant)
-    campaign = Campaign(mode=mutant.mode, seeds=seeds, theme=mutant.theme)
-    for seed in dict.fromkeys([mutant.first_seed, *seeds]):
-        failed = [each for each in run_plan(campaign.plan(seed)).failed() if each.checker in mutant.by]
-        if failed:
-            reason = failed[0].reason.strip().splitlines()[-1]
-            return {"name": mutant.name, "seed": seed, "checkers": [each.checker for each in failed], "reason": reason}
-    return {"name": mutant.name, "seed": None, "checkers": [], "reason": f"not within {len(seeds)} seeds"}
+    outcome = _run_test(mutant) if mutant.test else _run_plans(mutant, seeds)
+    return Outcome("", f"the mutant is broken: {OWN_ERRORS[0]}") if OWN_ERRORS else outcome
 
 
-def _run_test(mutant: Mutant) -> dict[str, object]:
+def _run_test(mutant: Mutant) -> Outcome:
     # The package of the pytest plug-in is already imported here, so pytest warns that it cannot rewrite its asserts.
     quiet = ["-q", "-x", "-p", "no:cacheprovider", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
     with redirect_stdout(sys.stderr):
-        is_caught = pytest.main([*quiet, mutant.test]) == pytest.ExitCode.TESTS_FAILED
-    checker = mutant.test.rpartition("::")[2]
-    return {"name": mutant.name, "seed": 0 if is_caught else None, "checkers": [checker], "reason": "the test passes"}
+        status = pytest.main([*quiet, mutant.test])
+    if status == pytest.ExitCode.TESTS_FAILED:
+        return Outcome("test", mutant.test.rpartition("::")[2])
+    return Outcome("", "the test passes" if status == pytest.ExitCode.OK else "the test cannot be run")
+
+
+def _run_plans(mutant: Mutant, seeds: Sequence[int]) -> Outcome:
+    for name, plan in _plans(mutant, seeds):
+        checkers = [each.checker for each in run_plan(plan).failed() if each.checker in mutant.by]
+        if checkers or OWN_ERRORS:
+            return Outcome(name, ", ".join(checkers))
+    return Outcome("", f"not within {len(seeds)} seeds")
+
+
+def _plans(mutant: Mutant, seeds: Sequence[int]) -> Iterator[tuple[str, Plan]]:
+    if mutant.plan.exists():
+        yield "plan", read_plan(mutant.plan.read_text(encoding="utf-8"))
+    campaign = Campaign(mode=mutant.mode, seeds=seeds, theme=mutant.theme)
+    yield from ((f"seed {seed}", campaign.plan(seed)) for seed in seeds)
 
 
 def main() -> None:
     """Run the mutant named by the first argument with the number of seeds given by the second argument."""
     prepare()
     mutant = next(each for each in CATALOGUE if each.name == sys.argv[1])
-    found = catch(mutant, range(1, int(sys.argv[2]) + 1))
-    print(json.dumps(found))
+    print(json.dumps(catch(mutant, range(1, int(sys.argv[2]) + 1))))
 
 
 if __name__ == "__main__":

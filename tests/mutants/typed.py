@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvbus.torture.plan import SWARM
 from kvbus_modes.ap.coordinator import typed_rules
 from kvbus_modes.ap.versions import typed
 from kvbus_modes.ap.versions.record import decode_record
@@ -47,9 +46,7 @@ MUTANTS = [
         "set-is-a-union",
         "a removed member reappears",
         unites_the_siblings,
-        by=("typed",),
-        theme=SWARM,
-        first_seed=392,
+        test="tests/unit/ap/test_typed_state.py::test_removed_member_stays_removed_and_concurrent_add_wins",
     ),
     Mutant(
         "counter-tombstone",

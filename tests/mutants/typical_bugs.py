@@ -333,8 +333,8 @@ MUTANTS = [
     Mutant("forward-answered-early", "a forwarded write is acknowledged immediately", forward_answered_early),
     Mutant("deadline-never-fires", "forwarded requests never time out", deadline_never_fires),
     Mutant("hedge-counts-twice", "a slow replica and its substitute both count", hedge_counts_twice),
-    Mutant("page-begins-too-late", "a scan's next page skips keys", page_begins_too_late, first_seed=11),
-    Mutant("torn-tail-accepted", "the log's checksums are not checked", torn_tail_accepted, first_seed=11),
+    Mutant("page-begins-too-late", "a scan's next page skips keys", page_begins_too_late),
+    Mutant("torn-tail-accepted", "the log's checksums are not checked", torn_tail_accepted),
     Mutant("last-record-not-replayed", "replay skips the last record", last_record_not_replayed),
     Mutant(
         "failed-append-kept",

@@ -1,4 +1,7 @@
-"""Every plan in ``plans/`` exposed a bug once, and is named after the situation that it creates."""
+"""Every plan in ``plans/`` exposed a bug once, and is named after the situation that it creates.
+
+The plans of the mutants run too, because a plan that fails without its mutant would seem to catch it.
+"""
 
 import pytest
 
@@ -6,7 +9,7 @@ from kvbus.torture.plan import read_plan
 from kvbus.torture.run import run_plan
 from tests.tidy.tree import CHECKOUT
 
-PLANS = sorted((CHECKOUT / "tests/sim/plans").glob("*.json"))
+PLANS = sorted(path for folder in ("sim", "mutants") for path in (CHECKOUT / "tests" / folder / "plans").glob("*.json"))
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
