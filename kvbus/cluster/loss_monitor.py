@@ -72,24 +72,27 @@ class LossMonitor:
         self.poll_at = inf
         # The time at which the current series of exchanges began, and the time of its latest exchange.
         self._began_at = self._polled_at = 0.0
+        # The partitions whose loss this emptied node may forget.
+        self._accounted: set[int] = set()
 
     # ── reports ──
 
     def report(self) -> DirectoryReport:
         """Return this node's report."""
-        directory, has_lost = self._directory, self._has_lost()
-        is_emptied = has_lost and not (self._is_copy or directory.has_gone_back())
         groups = {
             group: self._with_known_loss(group, remains)
             for mode in self._modes.values()
             if isinstance(mode, ReportsRemains)
             for group, remains in mode.remains().items()
         }
-        return DirectoryReport(directory.voter, has_lost, is_emptied, self._is_unconfirmed(), groups)
+        return DirectoryReport(
+            self._directory.voter, self._has_lost(), self._is_emptied(), self._is_unconfirmed(), groups
+        )
 
     def record_report(self, peer: NodeIndex, epoch: int, report: DirectoryReport) -> None:
         """Record a report that a peer has made under the topology ``epoch``."""
-        self._reports[peer] = epoch, report
+        has_waited = self._polled_at >= self._began_at + _UNCONFIRMED_SECONDS
+        self._reports[peer] = epoch, report._replace(is_unconfirmed=False) if has_waited else report
 
     def forget(self, peer: NodeIndex) -> None:
         """Discard the report of a peer whose link has changed, since it may have restarted with other data."""
@@ -105,6 +108,8 @@ class LossMonitor:
             self._reports.clear()
             self._began_at = now
         self._polled_at, self.poll_at = now, now + _POLL_SECONDS
+        if self._is_emptied():
+            self._account_for_partitions()
         return True
 
     def _needs_reports(self) -> bool:
@@ -121,6 +126,9 @@ class LossMonitor:
         # A node of a new cluster is also told to rebuild if it crashes before it has stored its admission.
         directory = self._directory
         return self._readiness.is_rebuilding and (directory.has_gone_back() or directory.has_replacements())
+
+    def _is_emptied(self) -> bool:
+        return self._has_lost() and not (self._is_copy or self._directory.has_gone_back())
 
     def _is_unconfirmed(self) -> bool:
         directory = self._directory
@@ -171,20 +179,20 @@ class LossMonitor:
         return self._evidence(group, self._current_reports(own)).keeps_committed_entries()
 
     def may_end_rebuild(self) -> bool:
-        """Return whether every partition that this node has lost has an intact owner, or is recorded as lost."""
-        if not (self._has_leaderless_keyspaces() and self._is_supported() and (own := self.report()).is_emptied):
+        """Return whether every partition that this node has lost has a majority elsewhere, or is on record."""
+        if not (self._is_emptied() and self._has_leaderless_keyspaces() and self._is_supported()):
             return True
-        has_waited = self._polled_at >= self._began_at + _UNCONFIRMED_SECONDS
-        reports = {
-            peer: report._replace(is_unconfirmed=False) if has_waited else report
-            for peer, (_, report) in self._reports.items()
-        }
-        document, reports[self._me] = self._topology.state, own
-        return all(
-            loss_rules.is_accounted_for(document, partition, self._me, reports, self._links.diverged_peers)
-            for partition, owners in enumerate(document.owners)
-            if self._me in owners
-        )
+        self._account_for_partitions()
+        return all(each in self._accounted for each, owners in enumerate(self._topology.owners) if self._me in owners)
+
+    def _account_for_partitions(self) -> None:
+        """Note the partitions that need no further evidence, because a member may fail later during a long rebuild."""
+        reports = {peer: report for peer, (_, report) in self._reports.items()} | {self._me: self.report()}
+        document, diverged = self._topology.state, self._links.diverged_peers
+        for partition, owners in enumerate(document.owners):
+            is_open = self._me in owners and partition not in self._accounted
+            if is_open and loss_rules.is_accounted_for(document, partition, self._me, reports, diverged):
+                self._accounted.add(partition)
 
     # ── documents ──
 
@@ -224,7 +232,8 @@ class LossMonitor:
         losses = document.losses
         if seen_epoch is not None and losses.epoch > seen_epoch:
             raise BadRequest("the cluster has found a further loss meanwhile; run kvbus accept-loss again to see it")
-        partitions = {*losses.partitions, *losses.groups_with(Outcome.LOST), *losses.groups_with(Outcome.INCOMPLETE)}
+        groups = losses.groups_with(Outcome.LOST) + losses.groups_with(Outcome.INCOMPLETE)
+        partitions = losses.partitions.union(losses.weakened, groups)
         if not partitions:
             return document
         return loss_rules.with_consent(document.next(), partitions, [*self._lost_ids(), *_recorded_ids(losses)])
@@ -258,7 +267,11 @@ class LossMonitor:
 
 def _recorded_ids(losses: Losses) -> list[str]:
     lost = [losses.groups[group].directories for group in losses.groups_with(Outcome.LOST)]
-    return list(dict.fromkeys(voter for directories in (losses.emptied, *lost) for voter in directories.values()))
+    return list(
+        dict.fromkeys(
+            voter for directories in (losses.emptied, losses.weakened_by, *lost) for voter in directories.values()
+        )
+    )
 
 
 def trace_losses(before: Document, after: Document, out: Effects) -> None:
@@ -277,6 +290,7 @@ def trace_losses(before: Document, after: Document, out: Effects) -> None:
         out.trace("data_lost", groups=groups, partitions=len(partitions), members=names(nodes))
     elif any(lost(old)) and not (groups or partitions):
         out.trace("data_loss_ended")
-    if incomplete := [group for group in new.groups_with(Outcome.INCOMPLETE) if new.groups[group].epoch > before.epoch]:
-        nodes = [node for group in incomplete for node in new.groups[group].directories]
-        out.trace("writes_may_be_lost", groups=incomplete, members=names(nodes))
+    incomplete = [group for group in new.groups_with(Outcome.INCOMPLETE) if new.groups[group].epoch > before.epoch]
+    if incomplete or not new.weakened_by.items() <= old.weakened_by.items():
+        nodes = [*new.weakened_by, *(node for group in incomplete for node in new.groups[group].directories)]
+        out.trace("writes_may_be_lost", groups=incomplete, partitions=len(new.weakened), members=names(nodes))

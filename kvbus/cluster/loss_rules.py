@@ -16,14 +16,15 @@ No owner can get the newest entry that is known.       The topology records ``LO
 The first volume that returns to a lost group may be one that was behind. The group therefore waits for a majority of
 its volumes, which together hold every committed entry.
 
-A partition without a Raft group keeps serving when all its owners are emptied, so its loss is only recorded.
+A partition without a Raft group keeps serving when a majority or all of its owners are emptied. Its loss is only
+recorded, so that the operator is told and a volume that returns keeps its records.
 
 Source: PEER_PROTOCOL.md, "Lost data".
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -34,7 +35,7 @@ from kvbus.core.remains import Remains
 from kvbus.core.topology.changes import set_keyspace
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.features import DATA_LOSS
-from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
+from kvbus.core.topology.losses import Consent, GroupLoss, Losses, LostDirectories, Outcome
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
 _TERM_GAP = 1 << 24
@@ -174,43 +175,84 @@ def holders(document: Document, partition: int) -> list[NodeIndex]:
     return [node for node in nodes if not document.entries[node].is_gone]
 
 
+def _replicas(document: Document, partition: int) -> list[list[NodeIndex]]:
+    """Return the members that hold each replica of a partition. A moving replica is lost only with both of its ends."""
+    move, nodes = document.moves.get(partition), holders(document, partition)
+    source = [move.source] if move is not None and move.source in nodes else []
+    owners = [node for node in nodes if node not in source]
+    return [[owner, *source] if move is not None and owner == move.target else [owner] for owner in owners]
+
+
+def _has_lost_majority(document: Document, partition: int, is_emptied: Callable[[NodeIndex], bool]) -> bool:
+    """Return whether a majority of a partition's replicas is emptied, or all that force-removals have left."""
+    emptied = [all(map(is_emptied, nodes)) for nodes in _replicas(document, partition)]
+    return any(emptied) and (all(emptied) or 2 * sum(emptied) > len(document.owners[partition]))
+
+
 def is_accounted_for(document: Document, partition: int, node: NodeIndex, reports: Reports, diverged: NodeMask) -> bool:
     """Return whether the emptied ``node`` may forget its loss of a partition without a Raft group.
 
     Its directory is no longer known as emptied once it has been rebuilt, even if it was rebuilt from other empty ones.
     The ``diverged`` members send no reports, but they have their data.
     """
-    losses = document.losses
+    losses, nodes = document.losses, holders(document, partition)
     if partition in losses.partitions:
         return losses.emptied.get(node) == reports[node].voter
-    nodes = holders(document, partition)
-    if mask_of(nodes) & diverged:
+    if partition in losses.weakened and losses.weakened_by.get(node) == reports[node].voter:
         return True
-    known = [reports[each] for each in nodes if each in reports]
-    has_intact_holder = any(not (each.is_emptied or each.is_unconfirmed) for each in known)
-    return has_intact_holder or _find_consent(losses, partition, known) is not None
+    if mask_of(nodes) & diverged or _find_consent(
+        losses, partition, [reports[each] for each in nodes if each in reports]
+    ):
+        return True
+    return not _has_lost_majority(
+        document,
+        partition,
+        lambda each: each not in reports or reports[each].is_emptied or reports[each].is_unconfirmed,
+    )
 
 
 def with_emptied_partitions(document: Document, reports: Reports) -> Losses:
-    """Return the losses with the partitions whose holders are all emptied, and without those whose volumes are back."""
-    losses = document.losses
-
-    def is_emptied(partition: int) -> bool:
-        nodes = holders(document, partition)
-        are_emptied = bool(nodes) and all(node in reports and reports[node].is_emptied for node in nodes)
-        return are_emptied and _find_consent(losses, partition, [reports[node] for node in nodes]) is None
+    """Return the losses with the partitions whose owners are emptied, and without those whose volumes are all back."""
+    losses, found = document.losses, _newly_emptied(document, reports)
+    emptied = {node: report.voter for node, report in reports.items() if report.is_emptied}
 
     def is_back(node: NodeIndex) -> bool:
         report = reports.get(node)
         return report is not None and not report.has_lost and losses.emptied.get(node, report.voter) != report.voter
 
-    remaining = {each for each in losses.partitions if not all(map(is_back, holders(document, each)))}
-    found = {each for each in range(len(document.owners)) if each not in losses.partitions and is_emptied(each)}
-    nodes = {node for partition in remaining | found for node in holders(document, partition)}
-    emptied = {node: voter for node, voter in losses.emptied.items() if node in nodes}
-    emptied |= {node: report.voter for node, report in reports.items() if node in nodes and report.is_emptied}
-    epoch = document.epoch + 1 if found else losses.epoch
-    return replace(losses, partitions=frozenset(remaining | found), emptied=emptied, epoch=epoch)
+    lost = [each for each in sorted(losses.partitions) if not all(map(is_back, holders(document, each)))]
+    lost += [each for each in found if all(node in emptied for node in holders(document, each))]
+    weakened = [each for each in found if each not in lost]
+    return replace(
+        losses,
+        partitions=frozenset(lost),
+        emptied=_among_holders({**losses.emptied, **emptied}, document, lost),
+        weakened=losses.weakened.union(weakened),
+        weakened_by={**losses.weakened_by, **_among_holders(emptied, document, weakened)},
+        epoch=document.epoch + 1 if found else losses.epoch,
+    )
+
+
+def _newly_emptied(document: Document, reports: Reports) -> list[int]:
+    """Return the partitions whose holders have all reported a loss of the majority that is not on record yet."""
+    losses, found = document.losses, list[int]()
+    for partition in range(len(document.owners)):
+        nodes = holders(document, partition)
+        if partition in losses.partitions or any(node not in reports for node in nodes):
+            continue
+        if any(reports[node].is_unconfirmed and not reports[node].is_emptied for node in nodes):
+            continue
+        emptied = {node: reports[node].voter for node in nodes if reports[node].is_emptied}
+        is_known = partition in losses.weakened and emptied.items() <= losses.weakened_by.items()
+        is_accepted = _find_consent(losses, partition, [reports[node] for node in nodes]) is not None
+        if _has_lost_majority(document, partition, emptied.__contains__) and not (is_known or is_accepted):
+            found.append(partition)
+    return found
+
+
+def _among_holders(directories: LostDirectories, document: Document, partitions: Iterable[int]) -> LostDirectories:
+    nodes = mask_of([node for partition in partitions for node in holders(document, partition)])
+    return {node: voter for node, voter in directories.items() if nodes >> node & 1}
 
 
 def record(document: Document, losses: Losses, raised: Iterable[Keyspace], now_ms: int) -> Document:
@@ -230,19 +272,23 @@ def with_consent(
 ) -> Document:
     """Return ``document`` with a consent to the losses of ``partitions``. The epoch is unchanged."""
     losses, consent = document.losses, Consent(document.epoch, frozenset(partitions), tuple(voter_ids), is_adoption)
-    remaining = losses.partitions - consent.partitions
-    nodes = {node for partition in remaining for node in holders(document, partition)}
+    lost, weakened = losses.partitions - consent.partitions, losses.weakened - consent.partitions
     groups = {
         group: loss._replace(outcome=Outcome.ACCEPTED)
         if loss.outcome is Outcome.INCOMPLETE and group in consent.partitions
         else loss
         for group, loss in losses.groups.items()
     }
-    emptied = {node: voter for node, voter in losses.emptied.items() if node in nodes}
-    consents = (*losses.consents, consent)[-_MAX_CONSENTS:]
-    return _with_losses(
-        document, replace(losses, groups=groups, partitions=remaining, emptied=emptied, consents=consents)
+    accepted = replace(
+        losses,
+        groups=groups,
+        partitions=lost,
+        emptied=_among_holders(losses.emptied, document, lost),
+        weakened=weakened,
+        weakened_by=losses.weakened_by if weakened else {},
+        consents=(*losses.consents, consent)[-_MAX_CONSENTS:],
     )
+    return _with_losses(document, accepted)
 
 
 def _with_losses(document: Document, losses: Losses) -> Document:

@@ -177,7 +177,7 @@ class NodeCollector(Collector):
         )
         yield GaugeMetricFamily(
             "kvbus_incomplete_partitions",
-            "Partitions in the whole cluster whose Raft groups have continued from a minority, and may lack writes.",
+            "Partitions in the whole cluster that were rebuilt from a minority of their replicas, and may lack writes.",
             value=losses["incomplete_partitions"],
         )
         yield GaugeMetricFamily("kvbus_pending_operations", "Operations in flight.", value=node.pending())

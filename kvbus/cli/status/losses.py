@@ -34,7 +34,8 @@ class ClusterLosses(NamedTuple):
     @property
     def incomplete(self) -> dict[str, Sequence[int]]:
         """The partitions that may lack acknowledged writes, for each keyspace that has any."""
-        return dict.fromkeys(self.raft_keyspaces, self.report.incomplete) if self.report.incomplete else {}
+        kinds = (self.raft_keyspaces, self.report.incomplete), (self.other_keyspaces, self.report.weakened)
+        return {name: partitions for keyspaces, partitions in kinds if partitions for name in keyspaces}
 
     def lost_text(self) -> str:
         """Say which data is lost, or return an empty string."""
@@ -50,10 +51,11 @@ class ClusterLosses(NamedTuple):
     def incomplete_text(self) -> str:
         """Say which writes may be lost, or return an empty string."""
         report = self.report
-        if not report.incomplete:
+        kinds = (report.incomplete, self.raft_keyspaces), (report.weakened, self.other_keyspaces)
+        if not (shares := [self._share(partitions, keyspaces) for partitions, keyspaces in kinds if partitions]):
             return ""
         return (
-            f"writes may be lost: {self._share(report.incomplete, self.raft_keyspaces)} were rebuilt from a minority "
+            f"writes may be lost: {' and '.join(shares)} were rebuilt from a minority "
             f"of their replicas, because {', '.join(report.incomplete_members)} had lost their data"
         )
 

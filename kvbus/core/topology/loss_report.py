@@ -19,7 +19,8 @@ class LossReport(NamedTuple):
         emptied: The partitions that have lost all replicas in the other keyspaces, and keep serving.
         members: The members that have lost their replicas of ``refused`` and ``emptied``.
         incomplete: The partitions whose Raft groups have continued from a minority, and may lack writes.
-        incomplete_members: The members that had lost their replicas of ``incomplete``.
+        incomplete_members: The members that had lost their replicas of ``incomplete`` and ``weakened``.
+        weakened: The partitions that have lost a majority of their replicas in the other keyspaces.
     """
 
     epoch: int = 0
@@ -28,6 +29,7 @@ class LossReport(NamedTuple):
     members: Sequence[str] = ()
     incomplete: Sequence[int] = ()
     incomplete_members: Sequence[str] = ()
+    weakened: Sequence[int] = ()
 
     @classmethod
     def of(cls, document: Document, raft_group_of: Sequence[int]) -> LossReport:
@@ -48,7 +50,8 @@ class LossReport(NamedTuple):
             emptied=sorted(losses.partitions),
             members=members(Outcome.LOST, losses.emptied),
             incomplete=partitions(Outcome.INCOMPLETE),
-            incomplete_members=members(Outcome.INCOMPLETE),
+            incomplete_members=members(Outcome.INCOMPLETE, losses.weakened_by),
+            weakened=sorted(losses.weakened),
         )
 
     @classmethod
@@ -68,4 +71,7 @@ class LossReport(NamedTuple):
 
     def stats(self) -> dict[str, int]:
         """Return the gauges by name."""
-        return {"lost_partitions": len({*self.refused, *self.emptied}), "incomplete_partitions": len(self.incomplete)}
+        return {
+            "lost_partitions": len({*self.refused, *self.emptied}),
+            "incomplete_partitions": len({*self.incomplete, *self.weakened}),
+        }

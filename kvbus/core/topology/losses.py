@@ -73,6 +73,8 @@ class Losses:
         groups: The latest loss of each Raft group that has had one.
         partitions: The partitions whose replicas in keyspaces without Raft groups are all lost. They keep serving.
         emptied: The owners of ``partitions``.
+        weakened: The partitions that have lost only a majority of those replicas, and may therefore lack writes.
+        weakened_by: The owners of ``weakened`` that were emptied.
         consents: The latest consents, oldest first.
         epoch: The last epoch in which a loss was found, whatever its outcome, or 0. A backup from an earlier epoch may
             hold data that the cluster no longer has.
@@ -81,6 +83,8 @@ class Losses:
     groups: Mapping[int, GroupLoss] = field(default_factory=dict[int, GroupLoss])
     partitions: frozenset[int] = frozenset()
     emptied: LostDirectories = field(default_factory=dict[NodeIndex, str])
+    weakened: frozenset[int] = frozenset()
+    weakened_by: LostDirectories = field(default_factory=dict[NodeIndex, str])
     consents: tuple[Consent, ...] = ()
     epoch: int = 0
 
@@ -97,6 +101,8 @@ class Losses:
             ],
             "partitions": _to_hex(self.partitions),
             "emptied": sorted(self.emptied.items()),
+            "weakened": _to_hex(self.weakened),
+            "weakened_by": sorted(self.weakened_by.items()),
             "consents": [[each.epoch, _to_hex(each.partitions), *each[2:]] for each in self.consents],
             "epoch": self.epoch,
         }
@@ -115,6 +121,8 @@ class Losses:
             },
             partitions=_from_hex(fields["partitions"]),
             emptied=dict(fields["emptied"]),
+            weakened=_from_hex(fields["weakened"]),
+            weakened_by=dict(fields["weakened_by"]),
             consents=tuple(
                 Consent(epoch, _from_hex(partitions), tuple(voter_ids), is_adoption)
                 for epoch, partitions, voter_ids, is_adoption in fields["consents"]

@@ -171,6 +171,9 @@ def test_consent_is_refused_for_a_loss_that_the_operator_has_not_seen():
     cluster.run()
     assert refusals == [seen]
     assert cluster.loss.outcome is Outcome.LOST
+    cluster.world.change_members("admin.accept_loss", {"epoch": seen["epoch"] + 1})
+    cluster.run()
+    assert cluster.loss.outcome is Outcome.ACCEPTED
 
 
 def test_forced_removal_is_a_consent():
@@ -249,6 +252,23 @@ def test_emptied_ap_partitions_serve_and_are_reported_until_all_volumes_are_back
         world.timeline.run(8)
     assert not losses_of(world, survivor).partitions
     assert read(world, survivor, KEYS) == [[b"kept"]] * len(KEYS)
+
+
+def test_volumes_of_an_emptied_majority_bring_back_the_ap_writes_that_the_survivor_has_missed():
+    world = settled_world(3, partitions=2, tombstone_grace_seconds=4)
+    world.kill("n3")
+    world.client("n1").put(b"missed", b"kept")
+    world.timeline.run(5)
+    volumes = start_empty(world, ["n1", "n2"])
+    world.start("n3")
+    await_ready(world)
+    assert losses_of(world, "n3").weakened == {0, 1}
+    assert "writes_may_be_lost" in {event for _, name, event, _ in world.trace.events if name == "n3"}
+    for name, volume in volumes.items():
+        world.skip_directory_wait()
+        world.roll_back(name, volume)
+        world.timeline.run(8)
+    assert read(world, "n3", [b"missed"]) == [[b"kept"]]
 
 
 def test_ap_loss_is_found_if_the_emptied_owners_start_first():

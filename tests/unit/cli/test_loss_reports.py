@@ -58,7 +58,7 @@ def test_a_cluster_without_a_loss_reports_none():
 
 def test_the_reply_lists_every_partition_of_a_lost_group():
     report = LossReport.from_reply(survey_with(LOST).topology)
-    assert report == LossReport(4, [2, 3, 6, 7], [2, 5], ["n2", "n3"], [], [])
+    assert report == LossReport(4, [2, 3, 6, 7], [2, 5], ["n2", "n3"], [], [], [])
     assert report.stats() == {"lost_partitions": 5, "incomplete_partitions": 0}
 
 
@@ -99,6 +99,13 @@ def test_writes_that_may_be_lost_are_only_a_warning():
         "writes may be lost: about 25% of the keys of bank, locks were rebuilt from a minority of their replicas, "
         "because n1, n2 had lost their data; to dismiss this note, run kvbus accept-loss"
     ]
+
+
+def test_ap_partitions_that_have_lost_a_majority_share_the_warning():
+    survey = survey_with(replace(INCOMPLETE, weakened=frozenset({0, 5, 6, 7}), weakened_by={2: "c"}))
+    assert findings(survey) == []
+    assert "bank, locks and about 50% of the keys of default were rebuilt" in loss_warnings(survey)[0]
+    assert "because n1, n2, n3 had lost" in loss_warnings(survey)[0]
 
 
 def test_the_warning_does_not_advise_accepting_another_loss():

@@ -213,6 +213,24 @@ def test_partition_is_lost_only_if_all_owners_are_emptied(other, is_lost, may_fo
     assert is_accounted_for(document(), 0, 0, reports, diverged=0) is may_forget
 
 
+def test_partition_whose_majority_is_emptied_is_recorded_once_for_each_set_of_directories():
+    def of_three(losses):
+        return replace(document(losses), owners=((0, 1, 2),))
+
+    reports = directories("emptied", "emptied", "intact")
+    weakened = with_emptied_partitions(of_three(NO_LOSSES), reports)
+    assert weakened == Losses(weakened=frozenset({0}), weakened_by={0: "v0", 1: "v1"}, epoch=2)
+    assert [is_accounted_for(of_three(each), 0, 0, reports, 0) for each in (NO_LOSSES, weakened)] == [False, True]
+    assert with_emptied_partitions(of_three(replace(weakened, epoch=1)), reports).epoch == 1
+    earlier = replace(weakened, weakened_by={0: "a", 1: "v1"}, epoch=1)
+    assert not is_accounted_for(of_three(earlier), 0, 0, reports, 0)
+    assert with_emptied_partitions(of_three(earlier), reports) == weakened
+    assert with_emptied_partitions(of_three(NO_LOSSES), directories("emptied", "intact", "intact")) == NO_LOSSES
+    assert with_emptied_partitions(of_three(NO_LOSSES), directories("emptied", "emptied", "new")) == NO_LOSSES
+    assert decode_document(of_three(weakened).encode()).losses == weakened
+    assert with_consent(of_three(weakened), [0], []).losses.weakened == frozenset()
+
+
 def test_source_of_a_move_and_a_diverged_owner_still_have_the_partition():
     moving = document(moves={0: Move(target=1, source=2, epoch=1)})
     assert with_emptied_partitions(moving, directories("emptied", "emptied", "intact")) == NO_LOSSES

@@ -8,8 +8,8 @@ writes that the node has coordinated since the rollback may have no other replic
 Each partition is handled in one of these ways:
 
 - If another owner is in doubt, because it is rebuilding, corrupt, force-removed or still receiving the partition, the
-  image may hold the last replica of a write. The node keeps its records. It also keeps them if all owners have been
-  emptied since the image was taken.
+  image may hold the last replica of a write. The node keeps its records. It also keeps them while the topology records
+  that a majority of the owners has been emptied.
 - Otherwise the node compares its replica with one owner's, and discards the stale versions of each key that differs.
   The result equals that of a rebuild from an empty directory, but the equal keys are not transferred.
 - If the node has the records only as hints, it discards all stale versions.
@@ -123,7 +123,8 @@ class StaleRecordFilter:
             self._topology.member_mask & ~self._context.links.diverged_peers,
             self._other_owners(partition),
         )
-        if not owners or partition in self._topology.state.losses.partitions:
+        losses = self._topology.state.losses
+        if not owners or partition in losses.partitions or partition in losses.weakened:
             return True
         return any(
             not members >> owner & 1
