@@ -20,7 +20,7 @@ AREAS = {
     "paxos": Area(
         files=("kvbus/cluster/paxos.py",),
         tests=(
-            "unit/cluster",
+            *_in("unit/cluster", "test_paxos test_paxos_rules"),
             "scripts",
             *_in("sim/cluster", "test_concurrent_changes test_first_change"),
             "sim/disks/test_topology_on_full_disks.py",
@@ -72,6 +72,14 @@ AREAS = {
             *_in("unit/wire", "test_handshake test_handshake_rules"),
             *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
         ),
+    ),
+    "losses": Area(
+        files=(
+            *_in("kvbus/cluster", "loss_monitor loss_rules"),
+            "kvbus/core/topology/losses.py",
+            "modes/kvbus_modes/cp/raft/loss_guard.py",
+        ),
+        tests=("unit/cluster/test_loss_rules.py", *_in("sim/disks", "test_lost_data test_lost_data_in_moves")),
     ),
     "client": Area(
         files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
