@@ -45,6 +45,10 @@ class Transaction(NamedTuple):
     retires_id: bool = False
     same_partition: bool = False
 
+    def checked_keys(self) -> set[bytes]:
+        """Return the keys that only a condition names."""
+        return self.expected.keys() - self.writes.keys() - {*self.reads}
+
 
 class TransactionCall(Call):
     """The call of a transaction. It counts as one operation, which ``RequestColumns`` lists under its first key."""

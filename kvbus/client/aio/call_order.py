@@ -122,7 +122,7 @@ class CallOrder:
         self.submit = self._submit_in_order if self._queues or self._deferred else self._to_machine
 
     def _submit_in_order(self, operation: Operation) -> bool:
-        if operation.key is None:
+        if operation.key is None or not operation.params.is_ordered:
             return self._to_machine(operation)
         key_ids = _key_ids_of(operation)
         for key_id in key_ids:

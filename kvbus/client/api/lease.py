@@ -373,8 +373,11 @@ class Lease:
     def _extend_revision(self, deadline: float) -> Procedure[bool]:
         factory, defaults, key = self._caller.factory, self._caller.defaults, self._key
         options = {**self._options(deadline), "rev": self._rev}
+        touch = requests.touch(factory, defaults, key, self._settings.ttl_ms, options)
+        # The touch affects only this lease's revision, so it is harmless at any time and need not wait for its turn.
+        touch.params = touch.params._replace(is_ordered=False)
         try:
-            reply = yield from reply_to(requests.touch(factory, defaults, key, self._settings.ttl_ms, options))
+            reply = yield from reply_to(touch)
         except (UnknownOp, Unsupported):
             # A member's version is too old for this touch. Write the value again, which changes only the revision and
             # the TTL. The fencing token stays the same.

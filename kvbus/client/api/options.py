@@ -163,11 +163,16 @@ class NodeOptions(TypedDict, total=False):
 
 
 class RequestParams(NamedTuple):
-    """The keyspace, the timeout and the additional request fields of one operation."""
+    """The keyspace, the timeout and the additional request fields of one operation.
+
+    An operation whose ``is_ordered`` is false bypasses the client's queue of its key. It is the renewal of a lock, or a
+    copy that ``retry_writes`` sends for an operation that has already had its turn.
+    """
 
     keyspace: str
     deadline_ms: int
     options: Options
+    is_ordered: bool = True
 
     def with_fields(self, fields: Options) -> RequestParams:
         """Return these parameters with ``fields`` appended."""

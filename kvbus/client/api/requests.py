@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
 from kvbus.client.api.operation import Operation
@@ -225,6 +225,15 @@ def transaction_keys(params: RequestParams) -> list[bytes]:
         elif name in ("delete", "get"):
             keys |= dict.fromkeys(cast("Iterable[bytes]", items))
     return list(keys)
+
+
+def checked_keys(params: RequestParams) -> Container[bytes]:
+    """Return the keys that a transaction names only in its conditions."""
+    fields = cast("dict[str, Any]", dict(params.options))
+    if "expect" not in fields:
+        return _NO_KEYS
+    used = {*fields.get("delete", ()), *fields.get("get", ()), *(item[0] for item in fields.get("put", ()))}
+    return {key for key, _ in fields["expect"]} - used
 
 
 def _pairs(mapping: object, name: str) -> Iterable[tuple[object, object]]:

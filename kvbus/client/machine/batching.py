@@ -67,7 +67,7 @@ class Frame:
         first = operations[0]
         kind = first.kind
         fields: dict[str, object] = {"id": request_id, "op": kind}
-        keyspace, deadline_ms, options = first.params
+        keyspace, deadline_ms, options, _ = first.params
         if keyspace != DEFAULT_KEYSPACE:
             fields["ks"] = keyspace
         if len(operations) > 1 and kind in BATCH_FOR:

@@ -101,7 +101,7 @@ class DirectGets:
 
         In an AP keyspace, the coordinator returns the value, because it has seen this client's earlier operations.
         """
-        (keyspace, _, options), key, seconds = get.params, get.key, get.deadline - now
+        (keyspace, _, options, _), key, seconds = get.params, get.key, get.deadline - now
         if options or get.tries or not key or len(key) > _MAX_KEY_BYTES or seconds < _MIN_DEADLINE_SECONDS:
             return []
         first, raft_group = coordinator, None

@@ -37,7 +37,7 @@ class KeyspaceModes:
     Attributes:
         is_known: Whether any node has replied to a hello.
         asked_at: The time of the latest hello.
-        ap: The keyspaces whose writes cannot be repeated.
+        ap: The keyspaces whose writes cannot be repeated. A reply with a revision removes its keyspace.
         puts_answer_gets: The keyspaces in which a get directly after a successful put can only return that put's value.
     """
 
@@ -69,13 +69,10 @@ class KeyspaceModes:
         self.asked_at = now
         return [_Hello(self, now)]
 
-    def record_mode(self, keyspace: str, *, is_ap: bool) -> None:
-        """Record the mode that the reply to an operation has shown."""
-        if is_ap:
-            self.ap.add(keyspace)
-            self.stop_batching(keyspace)
-        else:
-            self.ap.discard(keyspace)
+    def record_ap(self, keyspace: str) -> None:
+        """Record that the reply to an operation has shown a keyspace to be AP."""
+        self.ap.add(keyspace)
+        self.stop_batching(keyspace)
 
     def stop_batching(self, keyspace: str) -> None:
         """Send the writes of a keyspace one by one until the next refresh, because a node has refused a batch."""

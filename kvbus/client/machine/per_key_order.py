@@ -7,7 +7,8 @@ There are two exceptions. Consecutive operations of the same kind may be in flig
 matter: gets, deletes, increments, and writes that expect the same revision. Consecutive puts with the same options are
 sent in one frame (one request message), which also answers the gets between them (see :mod:`.queued_gets`).
 
-A transaction joins the queues of all its keys at once, and is sent when it is at the front of every queue.
+A transaction joins the queues of all its keys at once, and is sent when it is at the front of every queue. It shares
+a key that it only checks, so the fenced transactions of one lock run in parallel. A lock's renewal joins no queue.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
-from kvbus.client.api.requests import transaction_keys
+from kvbus.client.api.requests import checked_keys, transaction_keys
 from kvbus.client.machine.batching import DEADLINE_SHARE, Frame
 from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.timeouts import is_past_halfway
@@ -30,9 +31,14 @@ _UNUSED_ORDER = KeyOrder[Operation]()
 
 
 class KeyOrders:
-    """All submitted operations that have not completed, by keyspace and key."""
+    """All submitted operations that have not completed, by keyspace and key.
+
+    Attributes:
+        renewals: The new renewals of locks, which the caller removes and sends ahead of all other operations.
+    """
 
     def __init__(self) -> None:
+        self.renewals: list[Operation] = []
         self._orders: dict[str, KeyOrder[Operation]] = {}
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[Operation, dict[bytes, None]] = {}
@@ -49,10 +55,14 @@ class KeyOrders:
                 seconds = params.deadline_ms * 0.001
                 order = self._orders.get(params.keyspace) or self._orders.setdefault(params.keyspace, KeyOrder())
                 in_flight = order.open
-                # Each transaction has its own ``params`` object, so a transaction always reaches this check.
+                # Each renewal and each transaction has its own ``params`` object, so it always reaches these checks.
+                if not params.is_ordered:
+                    operation.deadline = now + seconds
+                    self.renewals.append(operation)
+                    continue
                 if operation.kind == TXN:
                     operation.deadline = now + seconds
-                    _, awaited = order.reserve(transaction_keys(params), operation)
+                    _, awaited = order.reserve(transaction_keys(params), checked_keys(params), operation)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:
@@ -64,35 +74,42 @@ class KeyOrders:
                 if key not in in_flight:
                     in_flight[key] = operation.kind
                 elif not order.try_start(key, operation.kind):
-                    order.wait(key, operation)
+                    order.wait(key, operation, operation.kind)
                     continue
             ready.append(operation)
         return ready
 
     def ended(self, operations: Sequence[Operation]) -> list[Operation]:
         """Record that operations in one keyspace have completed, and return the operations that this unblocks."""
-        if not operations or (key := (operation := operations[0]).key) is None:
+        if not operations or (key := (operation := operations[0]).key) is None or not operation.params.is_ordered:
             return []
         order = self._orders[operation.params.keyspace]
-        ready: list[Operation] = []
         if operation.kind == TXN:
             unreserved = self._awaited.pop(operation, {})
             keys = [key for key in transaction_keys(operation.params) if key not in unreserved]
+            freed = order.finish_transaction(keys, checked_keys(operation.params))
         elif len(operations) == 1:
-            keys = [key]
+            freed = order.finish((key,))
         else:
-            keys = cast("list[bytes]", [operation.key for operation in operations])
-        for key in order.finish(keys):
-            first = order.begin(key)
-            if first.kind == TXN:
-                del self._awaited[first][key]
-                if self._awaited[first]:
-                    continue
-                del self._awaited[first]
-            ready.append(first)
-            while (following := order.next(key)) is not None and _are_interchangeable(first, following):
-                ready.append(order.begin(key))
+            freed = order.finish(cast("list[bytes]", [operation.key for operation in operations]))
+        ready: list[Operation] = []
+        for key in freed:
+            self._begin_next(order, key, ready)
         return ready
+
+    def _begin_next(self, order: KeyOrder[Operation], key: bytes, ready: list[Operation]) -> None:
+        """Take the operations that can start from the queue of ``key``, and append those that need no other key."""
+        last: Operation | None = None
+        while (following := order.next(key)) is not None and (
+            (last is not None and _are_interchangeable(last, following)) or order.admits_next(key)
+        ):
+            last = order.begin(key)
+            if last.kind == TXN:
+                del self._awaited[last][key]
+                if self._awaited[last]:
+                    continue
+                del self._awaited[last]
+            ready.append(last)
 
     def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
         """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
@@ -102,7 +119,7 @@ class KeyOrders:
         """
         first = frame.operations[0]
         order = self._orders[first.params.keyspace]
-        if not order.has_waiting or first.alone:
+        if not order.has_waiting or first.alone or not first.params.is_ordered:
             return
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for put in list(frame.operations):
@@ -156,7 +173,7 @@ class KeyOrders:
 
         The transactions among them must be passed to :meth:`ended`, as those of :meth:`overdue` must.
         """
-        if operation.key is None:
+        if operation.key is None or not operation.params.is_ordered:
             return []
         order, shed = self._orders[operation.params.keyspace], list[Operation]()
         for key in transaction_keys(operation.params) if operation.kind == TXN else (operation.key,):

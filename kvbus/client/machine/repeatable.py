@@ -21,8 +21,9 @@ from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, ID_BYTES, Schedule,
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.hedging import Request
+from kvbus.client.machine.watches import WatchRequest
 from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, plain_outcome
-from kvbus.core.operations import WRITES
+from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
 from kvbus.rejections import rejected_field
@@ -35,6 +36,16 @@ _TXN_OPTIONS = frozenset({"ttl_ms", "keep_ttl", "rev"})
 """The options of a single write that a transaction can express."""
 _MAX_ROUNDS = 4
 """A write that must read first is sent without retries after other writers have intervened this often."""
+
+
+def can_repeat(operation: Operation) -> bool:
+    """Return whether an operation has a repeatable form in a CP keyspace. Renewals and watches retry themselves."""
+    kind, params = operation.kind, operation.params
+    if not params.is_ordered or kind not in KIND_OF or isinstance(operation, WatchRequest):
+        return False
+    if kind in ("put", "delete", "cas", "touch"):
+        return operation.ctx is None and all(name in _TXN_OPTIONS for name, _ in params.options)
+    return True
 
 
 class RepeatedCall:
@@ -50,35 +61,29 @@ class RepeatedCall:
         self._fields: Fields = dict(operation.params.options)
         self.has_found_ap = False
 
-    def send_once(self) -> Steps:
-        """Send the operation as the caller has issued it."""
-        outcome: Outcome = yield self._copy(self._fields, inf)
-        return outcome
-
     def commit_batch(self) -> Steps:
         """Repeat a transaction that stands for a batch of writes."""
         return self._commit(self._fields)
 
     def send_until_decided(self) -> Steps:
         """Repeat the operation until its outcome is known or its deadline is near."""
-        operation, fields = self._operation, self._fields
-        kind = operation.kind
+        kind, fields = self._operation.kind, self._fields
         if kind not in WRITES or (kind == TXN and "put" not in fields and "delete" not in fields):
             return (yield from self._read(partial(self._copy, fields)))
-        outcome: Outcome | None = None
+        outcome: Outcome | None
         if kind in ("incr", "update"):
             send = partial(self._copy, {"once": self._random_bytes(ID_BYTES), **fields})
             outcome = yield from failover.repeat(send, Schedule(self._clock, self._deadline))
         elif kind == TXN:
             has_own_reads = "get" in fields and "once" not in fields
             outcome = yield from (self._read_and_commit() if has_own_reads else self._commit(fields))
-        elif operation.ctx is None and _TXN_OPTIONS.issuperset(fields):
+        else:
             outcome = yield from (self._touch() if kind == "touch" else self._write())
         if isinstance(outcome, Unsupported) and rejected_field(outcome) == "once":
             self.has_found_ap = True
         if outcome is None or isinstance(outcome, _REFUSALS):
-            return (yield from self.send_once())
-        return outcome
+            outcome = yield self._copy(fields, inf)
+        return cast("Outcome", outcome)
 
     def _write(self) -> Steps:
         """Send a put, a delete or a ``cas`` as a transaction, and convert the reply."""
@@ -170,7 +175,8 @@ class RepeatedCall:
 
     def _request(self, kind: str, fields: Fields, patience_ms: float) -> Request:
         """Return a request with the call's whole deadline. The schedule's timeout only decides when it is copied."""
-        keyspace, deadline_ms, _ = self._operation.params
-        request = Request(kind, RequestParams(keyspace, deadline_ms, tuple(fields.items())), self._operation.key)
+        keyspace, deadline_ms, _, _ = self._operation.params
+        params = RequestParams(keyspace, deadline_ms, tuple(fields.items()), is_ordered=False)
+        request = Request(kind, params, self._operation.key)
         request.deadline, request.patience_seconds = self._deadline, patience_ms / 1000
         return request

@@ -1,7 +1,8 @@
 """The state machine of a client with ``retry_writes``. It turns each operation into a series of requests.
 
-The copies of a request (see :mod:`.hedging`) are operations of the base class, which never resends a write itself. They
-may overlap, so this class keeps the per-key order instead: no operation starts before the previous one has ended.
+The operations keep their order in the base class. When the turn of a CP operation has come, this class takes it out of
+the waiting operations, and sends copies of its requests instead (see :mod:`.hedging`). The copies may overlap, so they
+bypass the order. Operations that cannot be repeated, such as those of AP keyspaces, stay with the base class.
 """
 
 from __future__ import annotations
@@ -14,49 +15,28 @@ from typing import Any
 from kvbus.client.api.failover import TEMPORARY
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
-from kvbus.client.failures import Unreachable
 from kvbus.client.machine.batching import Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
-from kvbus.client.machine.per_key_order import KeyOrders
-from kvbus.client.machine.repeatable import RepeatedCall, Steps
+from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat
+from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.shared_writes import grouped, transaction_of
-from kvbus.client.machine.state_machine import ClientMachine, Send
-from kvbus.client.machine.timeouts import closed_in_flight, queue_timeout, unreachable
+from kvbus.client.machine.state_machine import ClientMachine, Send, with_gets
+from kvbus.client.machine.timeouts import closed_in_flight
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, plain_outcome
-from kvbus.core.operations import KIND_OF
-from kvbus.core.transaction import TXN
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, RequestTimeout
 from kvbus.rejections import rejected_field
 
 
-class _Unordered(KeyOrders):
-    """The order of the base class, which lets every request start at once and keeps the deadline of a copy."""
-
-    def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
-        for operation in operations:
-            operation.deadline = operation.deadline or now + operation.params.deadline_ms / 1000
-        return list(operations)
-
-    def ended(self, operations: Sequence[Operation]) -> list[Operation]:
-        return []
-
-    def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
-        return
-
-    def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
-        return list(operations)
-
-    def shed_behind(self, operation: Operation, now: float) -> list[Operation]:
-        return []
-
-
 class _Call:
-    """One operation of the caller, or several writes that share a transaction. It is paused if it has no ``hedge``."""
+    """One operation of the caller, or several writes that share a transaction. It is paused if it has no ``hedge``.
 
-    __slots__ = ("hedge", "origins", "paused_until", "repeated", "steps")
+    ``frame`` holds these operations and the gets that they answer. It is never sent itself.
+    """
 
-    def __init__(self, origins: Sequence[Operation], repeated: RepeatedCall, steps: Steps) -> None:
-        self.origins, self.repeated, self.steps = origins, repeated, steps
+    __slots__ = ("frame", "hedge", "paused_until", "repeated", "started_at", "steps")
+
+    def __init__(self, frame: Frame, repeated: RepeatedCall, steps: Steps, now: float) -> None:
+        self.frame, self.repeated, self.steps, self.started_at = frame, repeated, steps, now
         self.hedge: Hedge | None = None
         self.paused_until = inf
 
@@ -71,33 +51,21 @@ class RetryingMachine(ClientMachine):
         super().__init__(addresses, **settings)
         self._random_bytes = random_bytes
         self._time = 0.0
-        self._key_orders, self._call_orders = _Unordered(), KeyOrders()
-        self._new_calls: list[Operation] = []
-        # The operations whose turn has come. They wait here until the first handshake has shown the modes.
-        self._ready: list[Operation] = []
         # The running calls, by their first operation.
         self._running: dict[Operation, _Call] = {}
         self._settled: list[Attempt] = []
         # The oldest request that each node has not answered, and the time at which it became the oldest.
         self._oldest: dict[str, tuple[int, float]] = {}
 
-    def submit(self, operation: Operation) -> bool:
-        """Queue an operation for the next flush."""
-        if operation.kind not in KIND_OF:
-            operation.deadline = 0.0
-            return super().submit(operation)
-        self._new_calls.append(operation)
-        return False
-
     @property
     def busy(self) -> bool:
         """Whether any operation or watch is pending."""
-        return bool(self._running or self._new_calls or self._ready) or super().busy
+        return bool(self._running) or super().busy
 
     @property
     def sendable(self) -> bool:
         """Whether a flush would send something or complete an operation."""
-        return bool(self._settled or self._new_calls or (self._ready and self._modes.is_known)) or super().sendable
+        return bool(self._settled) or super().sendable
 
     def flush(self, now: float) -> list[Send]:
         """Start the requests that are due, and return the frames to send."""
@@ -108,7 +76,8 @@ class RetryingMachine(ClientMachine):
         """Send the copies that are due, end the pauses that are over, and fail the operations that are overdue."""
         super().sweep(now)
         self._advance_calls(now)
-        self._copy_silent_requests(now)
+        if self._running:
+            self._copy_silent_requests(now)
         for call in list(self._running.values()):
             if (hedge := call.hedge) is None:
                 if call.paused_until <= now:
@@ -117,107 +86,95 @@ class RetryingMachine(ClientMachine):
                 if (outcome := hedge.timeout()) is not None:
                     self._resume(call, outcome)
                 elif hedge.has_time(now):
-                    super().submit(hedge.copy(self._settled))
-        overdue = self._call_orders.overdue(now)
-        for operation in overdue:
-            operation.settle(queue_timeout() if self.links.any_up else unreachable(self.links))
-        for operation in overdue:
-            if operation.kind == TXN:
-                self._ready += self._call_orders.ended([operation])
-        if self._ready and not self._modes.is_known:
-            self._expire_unstarted(now)
-        self._advance_calls(now)
+                    self._waiting.append(hedge.copy(self._settled))
 
     def close(self) -> None:
         """Fail all pending operations. Those that have started fail with an unknown outcome."""
         super().close()
         for call in self._running.values():
-            for operation in call.origins:
+            for operation in with_gets(call.frame):
                 operation.settle(closed_in_flight())
-        for operation in (*self._new_calls, *self._ready, *self._call_orders.overdue(inf)):
-            operation.settle(Unreachable("the client was closed before the request was sent"))
-        for pending in (self._new_calls, self._ready, self._running, self._settled):
-            pending.clear()
+        self._running.clear()
+        self._settled.clear()
 
-    def _expire_unstarted(self, now: float) -> None:
-        self._handshakes.check_due(now)
-        due = inf if self.links.all_unauthorized else now
-        waiting, self._ready = self._ready, []
-        for operation in waiting:
-            if operation.deadline <= due:
-                self._settle((operation,), self._unsent_error(operation, now))
-            else:
-                self._ready.append(operation)
+    def _admit(self, now: float) -> None:
+        super()._admit(now)
+        self._advance_calls(now)
 
     def _advance_calls(self, now: float) -> None:
+        """Pass the outcomes of the copies to their calls, and start the calls of the waiting operations."""
         self._time = now
-        if self._new_calls:
-            operations, self._new_calls = self._new_calls, []
-            self._ready += self._call_orders.begin(operations, now)
         for attempt in self._settled:
             call = self._call_of(attempt.hedge)
             if call is not None and (outcome := attempt.hedge.record(attempt, now)) is not None:
                 self._resume(call, outcome)
         self._settled.clear()
-        while self._ready and self._modes.is_known:
-            operations, self._ready = self._ready, []
-            self._waiting += self._modes.refresh(operations[0].params.keyspace, now)
-            for origins in grouped(operations, self._modes, self.batch_keys if self._packing else 1):
-                self._start_call(origins)
+        # Nothing is sent before the first handshake, which shows the modes.
+        if not self._modes.is_known:
+            return
+        ap = self._modes.ap
+        repeated = {each: None for each in self._waiting if each.params.keyspace not in ap and can_repeat(each)}
+        if repeated:
+            self._waiting = [operation for operation in self._waiting if operation not in repeated]
+            self._waiting += self._modes.refresh(next(iter(repeated)).params.keyspace, now)
+            for operations in grouped(repeated, self._modes, self.batch_keys if self._packing else 1):
+                self._start_call(operations)
 
-    def _start_call(self, origins: Sequence[Operation]) -> None:
-        first = origins[0]
-        operation = first if len(origins) == 1 else transaction_of(origins)
-        repeated = RepeatedCall(operation, lambda: self._time, self._random_bytes)
-        if len(origins) > 1:
-            steps = repeated.commit_batch()
-        else:
-            steps = repeated.send_once() if first.params.keyspace in self._modes.ap else repeated.send_until_decided()
-        call = self._running[first] = _Call(origins, repeated, steps)
+    def _start_call(self, operations: Sequence[Operation]) -> None:
+        first, frame = operations[0], Frame(ANY_NODE)
+        frame.operations += operations
+        if first.kind == "put" and self._packing and first.params.keyspace in self._modes.puts_answer_gets:
+            # A transaction writes a key only once, so the frame has no room for further puts.
+            self._key_orders.add_queued_puts(frame, 0, takes_gets=True)
+        is_batch = len(operations) > 1
+        repeated = RepeatedCall(
+            transaction_of(operations) if is_batch else first, lambda: self._time, self._random_bytes
+        )
+        steps = repeated.commit_batch() if is_batch else repeated.send_until_decided()
+        call = self._running[first] = _Call(frame, repeated, steps, self._time)
         self._resume(call, None)
 
     def _resume(self, call: _Call, outcome: Outcome | None) -> None:
         try:
             step = call.steps.send(outcome)
         except StopIteration as end:
-            del self._running[call.origins[0]]
-            (self._end_call if len(call.origins) == 1 else self._end_batch)(call, end.value)
+            del self._running[call.frame.operations[0]]
+            (self._end_call if len(call.frame.operations) == 1 else self._end_batch)(call, end.value)
             return
         if isinstance(step, Pause):
             call.hedge, call.paused_until = None, self._time + step.seconds
         else:
-            call.hedge = Hedge(step, call.origins)
-            super().submit(call.hedge.copy(self._settled))
+            call.hedge = Hedge(step, with_gets(call.frame))
+            self._waiting.append(call.hedge.copy(self._settled))
 
     def _end_call(self, call: _Call, outcome: Outcome) -> None:
-        keyspace = call.origins[0].params.keyspace
-        if isinstance(outcome, PutReply | GetReply):
-            self._modes.record_mode(keyspace, is_ap=outcome.rev is None)
-        elif call.repeated.has_found_ap:
-            self._modes.record_mode(keyspace, is_ap=True)
-        self._settle(call.origins, outcome)
+        if call.repeated.has_found_ap or (isinstance(outcome, PutReply | GetReply) and outcome.rev is None):
+            self._modes.record_ap(call.frame.operations[0].params.keyspace)
+        self._complete(call, [outcome])
 
     def _end_batch(self, call: _Call, outcome: Outcome) -> None:
         """Complete the writes of a transaction. If it was refused, each of them may still succeed on its own."""
-        first = call.origins[0]
+        operations = call.frame.operations
+        keyspace = operations[0].params.keyspace
         if isinstance(outcome, TxnReply):
-            self._settle(call.origins, plain_outcome(None, outcome.rev or 0))
+            # The throttle has admitted each of the writes, but has seen the reply to only one request.
+            self._throttle.record_accepted(keyspace, len(operations) - 1)
+            self._complete(call, [plain_outcome(None, outcome.rev or 0)] * len(operations))
             return
         assert isinstance(outcome, ClientError), "a transaction has no other outcome"
         if not outcome.definite or isinstance(outcome, TEMPORARY):
-            self._settle(call.origins, outcome)
+            # Each caller raises its own exception, because a shared one would collect all their tracebacks.
+            self._complete(call, [copy(outcome) for _ in operations])
             return
         if rejected_field(outcome) is not None:
-            self._modes.stop_batching(first.params.keyspace)
-        for operation in call.origins:
-            self._start_call((operation,))
+            self._modes.stop_batching(keyspace)
+        self._split_frame(call.frame, outcome, self._time)
 
-    def _settle(self, operations: Sequence[Operation], outcome: Outcome) -> None:
-        # Each caller raises its own exception, because a shared one would collect all their tracebacks.
-        is_shared_error = len(operations) > 1 and isinstance(outcome, ClientError)
-        for operation in operations:
-            operation.settle(copy(outcome) if is_shared_error else outcome)
-        self._ready += self._call_orders.ended(operations)
+    def _complete(self, call: _Call, outcomes: Sequence[Outcome]) -> None:
+        if isinstance(outcomes[0], RequestTimeout):
+            for operation in call.frame.operations:
+                self._shed_queue(operation, call.started_at, self._time)
+        self._end_frame(call.frame, outcomes, (), self._time)
 
     def _copy_silent_requests(self, now: float) -> None:
         """Copy each request that has used up its patience, unless its node is still working through earlier ones."""
@@ -232,7 +189,7 @@ class RetryingMachine(ClientMachine):
             for each in request.frame.operations:
                 if isinstance(each, Attempt) and self._needs_copy(each, silent_seconds):
                     self._suspect_late_node(address, request.sent_at, now)
-                    super().submit(each.hedge.copy(self._settled))
+                    self._waiting.append(each.hedge.copy(self._settled))
 
     def _needs_copy(self, attempt: Attempt, silent_seconds: float) -> bool:
         hedge = attempt.hedge

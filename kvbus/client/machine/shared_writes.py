@@ -6,7 +6,7 @@ never split, so one id protects all keys of that partition.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
@@ -24,7 +24,7 @@ class _Group:
         self.size_bytes = 0
 
 
-def grouped(operations: Sequence[Operation], modes: KeyspaceModes, max_keys: int) -> Iterator[Sequence[Operation]]:
+def grouped(operations: Iterable[Operation], modes: KeyspaceModes, max_keys: int) -> Iterator[Sequence[Operation]]:
     """Yield each operation once, together with the other writes that can share its transaction."""
     groups: dict[tuple[RequestParams, float, int], _Group] = {}
     for operation in operations:

@@ -8,6 +8,7 @@ Invariants:
   that a node rejected, without applying it, with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
 - The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
 - Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
+- The renewal of a lock waits for no other operation, and no limit on their number applies to it.
 
 The life cycle of an operation::
 
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from itertools import repeat
+from itertools import filterfalse, repeat
 from math import inf
 from typing import ClassVar, Literal, NamedTuple
 
@@ -118,7 +119,11 @@ def _is_pinned(operation: Operation) -> bool:
     return type(operation) is WatchRequest and operation.address is not None
 
 
-def _with_gets(frame: Frame) -> list[Operation]:
+def _is_renewal(operation: Operation) -> bool:
+    return operation.kind == "touch" and not operation.params.is_ordered
+
+
+def with_gets(frame: Frame) -> list[Operation]:
     """Return the operations of a frame and the gets that they answer, in the order of the calls on each key."""
     if (gets := frame.gets) is None:
         return frame.operations
@@ -240,6 +245,7 @@ class ClientMachine:
             or self._waiting
             or self._delayed
             or self._submitted
+            or self._key_orders.renewals
             or self.watches.running
         )
 
@@ -251,7 +257,7 @@ class ClientMachine:
         )
         if has_work and self.links.any_up and self._has_room():
             return True
-        return self._handshakes.is_due or self.watches.is_due or self._health.is_due
+        return self._handshakes.is_due or self.watches.is_due or self._health.is_due or bool(self._key_orders.renewals)
 
     @property
     def batch_keys(self) -> int:
@@ -292,6 +298,8 @@ class ClientMachine:
             table = discovery.table
             if now >= discovery.due_at and self.links.any_up:
                 self._waiting += discovery.due_requests(now)
+        if self._key_orders.renewals:
+            self._send_renewals(table, sends, now)
         waiting = self._waiting
         if not (waiting and self.links.any_up and self._has_room()):
             return sends
@@ -327,6 +335,12 @@ class ClientMachine:
             self._locality.record_ping(address, now)
             sends.append(Send(address, _UNTRACKED, PING_BODY))
         return sends
+
+    def _send_renewals(self, table: RoutingTable | None, sends: list[Send], now: float) -> None:
+        renewals, self._key_orders.renewals = self._key_orders.renewals, []
+        if now >= self.links.review_at:
+            self.links.review(now)
+        self._send([frame_of(each, table) for each in renewals], table, sends, now)
 
     def _send_direct_get(self, get: Operation, table: RoutingTable, sends: list[Send], now: float) -> bool:
         """Send a get to a read quorum if it is the only request apart from watches. Return whether it was sent."""
@@ -371,7 +385,7 @@ class ClientMachine:
                 if not links.is_up(address):
                     first.settle(Unreachable(f"the connection to {address} was lost"))
                     continue
-            if address is None or len(in_flight) >= MAX_FRAMES_IN_FLIGHT:
+            if address is None or (len(in_flight) >= MAX_FRAMES_IN_FLIGHT and not _is_renewal(first)):
                 unsent += operations
                 continue
             request_id = self._next_id = self._next_id + 1
@@ -398,18 +412,18 @@ class ClientMachine:
             self._open_operations += len(operations)
             sends.append(Send(address, request_id, body))
             if ClientMachine.on_send is not None:
-                ClientMachine.on_send(_with_gets(frame), address, self._handshakes.names().get(address, ""))
+                ClientMachine.on_send(with_gets(frame), address, self._handshakes.names().get(address, ""))
         if unsent:
             self._waiting[:0] = unsent
         for frame, message in too_large:
-            self._end_oversized_frame(frame, message, now)
+            self._split_frame(frame, TooLarge(message), now)
 
-    def _end_oversized_frame(self, frame: Frame, message: str, now: float) -> None:
-        """Fail an operation that no request can hold. The operations of a batch are first tried one by one."""
+    def _split_frame(self, frame: Frame, refusal: ClientError, now: float) -> None:
+        """Send the operations of a refused frame one by one. If the frame has only one operation, fail it."""
         retries = dict.fromkeys(frame.operations if len(frame.operations) > 1 else ())
         for operation in retries:
             operation.alone, operation.due = True, now
-        self._end_frame(frame, [TooLarge(message) for _ in frame.operations], retries, now)
+        self._end_frame(frame, [refusal] * len(frame.operations), retries, now)
 
     def _route_increment(self, increment: Operation, request_id: int, preferred: str, now: float) -> str:
         """Return the node that has the key's previous increment in flight, or else ``preferred``.
@@ -439,6 +453,8 @@ class ClientMachine:
                     self._close(number)
                     if self._throttle.keyspaces:
                         self._throttle.record_accepted(operations[0].params.keyspace, 1)
+                    if type(token) is int:
+                        self._modes.ap.discard(operations[0].params.keyspace)
                     operations[0].settle(plain_outcome(values, token))
                     self._waiting += self._key_orders.ended(operations)
                     return
@@ -488,7 +504,9 @@ class ClientMachine:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
             if ClientMachine.on_degraded is not None:
                 ClientMachine.on_degraded(operations)
-        if kind == "topology":
+        if "rev" in reply or "revs" in reply:
+            self._modes.ap.discard(operations[0].params.keyspace)
+        elif kind == "topology":
             self._on_topology_reply(address, results[0])
         if request.raft_group is not None:
             self._update_leader_hints(request.raft_group, address, reply, results[0])
@@ -570,7 +588,7 @@ class ClientMachine:
             return
         request = self._close(request_id)
         self.links.avoid(request.address, now + SWEEP_SECONDS)
-        operations = self._key_orders.requeue(_with_gets(request.frame))
+        operations = self._key_orders.requeue(with_gets(request.frame))
         self._waiting[self._requeued : self._requeued] = operations
         self._requeued += len(operations)
 
@@ -642,17 +660,21 @@ class ClientMachine:
         """Stop all watches and fail all pending operations. Operations in flight fail with an unknown outcome."""
         self.watches.close()
         self._direct_gets.close(closed_in_flight())
-        for operation in (*self._submitted, *self._waiting, *self._delayed, *self._key_orders.overdue(inf)):
+        queued = *self._key_orders.renewals, *self._key_orders.overdue(inf)
+        for operation in (*self._submitted, *self._waiting, *self._delayed, *queued):
             operation.settle(Unreachable("the client was closed before the request was sent"))
-        self._submitted, self._waiting, self._delayed = [], [], []
+        self._submitted, self._waiting, self._delayed, self._key_orders.renewals = [], [], [], []
         for request_id in list(self._in_flight):
-            for operation in _with_gets(self._close(request_id).frame):
+            for operation in with_gets(self._close(request_id).frame):
                 operation.settle(closed_in_flight())
 
     def _admit(self, now: float) -> None:
         """Set the deadlines of new operations, and release the retries whose delay has passed."""
-        if self._submitted and not (self.watches.holds(now) or (self._health.confirming and self._health.holds(now))):
+        if self._submitted:
             operations, self._submitted = self._submitted, []
+            if self.watches.holds(now) or (self._health.confirming and self._health.holds(now)):
+                self._submitted = [operation for operation in operations if not _is_renewal(operation)]
+                operations = [operation for operation in operations if _is_renewal(operation)]
             if self._throttle.keyspaces:
                 operations = self._throttle.admit(operations, now)
             if len(operations) > self._room:
@@ -667,11 +689,12 @@ class ClientMachine:
         """Count the pending operations, and remove and fail those of ``operations`` that exceed the limit."""
         pending = self._open_operations + len(self._waiting) + len(self._delayed) + self._key_orders.waiting()
         self._room = max(0, MAX_PENDING_OPERATIONS - pending)
-        for operation in operations[self._room :]:
+        surplus = operations[self._room :]
+        operations[self._room :] = filter(_is_renewal, surplus)
+        for operation in filterfalse(_is_renewal, surplus):
             operation.settle(
                 Overloaded(f"{MAX_PENDING_OPERATIONS} operations are in flight; await some before sending more")
             )
-        del operations[self._room :]
 
     def _has_room(self) -> bool:
         """Return whether at least an eighth of ``MAX_FRAMES_IN_FLIGHT`` is free.

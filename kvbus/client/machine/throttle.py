@@ -47,7 +47,7 @@ class AdaptiveThrottle:
 
     def record_overload(self, params: RequestParams, refusal: Overloaded, in_flight: int, now: float) -> None:
         """Record a sustained refusal. The ``in_flight`` operations that were sent before it may all be retried."""
-        keyspace, deadline_ms, _ = params
+        keyspace, deadline_ms = params.keyspace, params.deadline_ms
         if (account := self.keyspaces.get(keyspace)) is None:
             account = self.keyspaces[keyspace] = _Account(in_flight, retry_after_ms(refusal), now, now, now)
         account.active_until = now + deadline_ms / 1000 * _ACTIVE_SHARE

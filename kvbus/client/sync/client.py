@@ -331,7 +331,7 @@ class Client(BlockingOperations):
 
     def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
         """Run the operations on a temporary client with separate connections."""
-        keyspace, deadline_ms, _ = self._defaults
+        keyspace, deadline_ms, *_ = self._defaults
         with Client(
             self._addresses,
             keyspace=keyspace,

@@ -6,20 +6,22 @@ they have the same kind and, for writes, the same options.
 Source: PROTOCOL.md, "Request ordering".
 
 A transaction waits as a unit. It joins the queues of all its keys at once, keeps each key that becomes free, and starts
-when it has all of them. Every queue is in order of arrival, so transactions cannot deadlock.
+when it has all of them. Every queue is in order of arrival, so transactions cannot deadlock. It shares a key that it
+only checks, so the fenced transactions of a lock delay neither each other nor the lock's renewal.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil, inf
+from typing import cast
 
 from kvbus.core.metrics import LIMITED_SECONDS, Limit, Metrics
 from kvbus.core.operations import WRITES
-from kvbus.core.ordering.per_key_order import KeyOrder
+from kvbus.core.ordering.per_key_order import RENEWAL, KeyOrder
 from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns
 from kvbus.core.tick import Effects
-from kvbus.core.transaction import TransactionCall
+from kvbus.core.transaction import TXN, TransactionCall
 from kvbus.errors import Overloaded
 
 _MAX_CLIENTS = 1024
@@ -47,7 +49,7 @@ class PerKeyWaitQueue:
     answered ones.
 
     Attributes:
-        is_active: Whether operations may be waiting. While it is False, :meth:`expire` has nothing to do.
+        is_active: Whether operations may be waiting or checking keys. Otherwise :meth:`expire` has nothing to do.
     """
 
     def __init__(self, max_waiting: int, metrics: Metrics) -> None:
@@ -58,6 +60,8 @@ class PerKeyWaitQueue:
         self._new_arrivals: list[RequestColumns] = []
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[RequestColumns, dict[bytes, None]] = {}
+        # The keys that each waiting or running transaction only checks, if it has any.
+        self._checked: dict[Call, set[bytes]] = {}
         self._check_at = inf
         self.is_active = False
 
@@ -74,6 +78,11 @@ class PerKeyWaitQueue:
             order = self._orders[client] = KeyOrder()
         call.order = order
         in_flight = order.open
+        if call.kind == TXN and (checked := cast("TransactionCall", call).transaction.checked_keys()):
+            if not in_flight.keys().isdisjoint(keys):
+                self._refuse_if_full()
+            self._checked[call] = checked
+            return False
         if not in_flight or in_flight.keys().isdisjoint(keys):
             if len(keys) == 1:
                 in_flight[keys[0]] = call.kind
@@ -86,13 +95,16 @@ class PerKeyWaitQueue:
             else:
                 order.open = kinds
             return True
+        self._refuse_if_full()
+        return False
+
+    def _refuse_if_full(self) -> None:
         if len(self._new_arrivals) + len(self._arrived_at) >= self._max_waiting:
             self._limited[Limit.KEY_ORDER] += 1
             raise Overloaded(
                 "too many operations are waiting for earlier ones on the same keys; await some before sending more",
                 details={"retry_after_ms": _RETRY_AFTER_MS},
             )
-        return False
 
     def hold(self, columns: RequestColumns) -> RequestColumns:
         """Queue the operations of one call that must wait, and return those that can start."""
@@ -100,7 +112,10 @@ class PerKeyWaitQueue:
         assert call.order is not None
         self.is_active = True
         if isinstance(call, TransactionCall):
-            call.keys, self._awaited[columns] = call.order.reserve(call.transaction.keys, columns)
+            call.keys, awaited = call.order.reserve(call.transaction.keys, self._checked.get(call, ()), columns)
+            if not awaited:
+                return columns
+            self._awaited[columns] = awaited
             self._new_arrivals.append(columns)
             return columns.select(())
         call.is_divided = True
@@ -108,12 +123,13 @@ class PerKeyWaitQueue:
         for index, key in enumerate(columns.keys):
             indices_by_key.setdefault(key, []).append(index)
         started: list[bytes] = []
+        kind = RENEWAL if columns.kind == "touch" and columns.contexts[0] is not None else columns.kind
         for key, indices in indices_by_key.items():
-            if call.order.try_start(key, columns.kind):
+            if call.order.try_start(key, kind):
                 started.append(key)
             else:
                 part = columns.select(indices)
-                call.order.wait(key, part)
+                call.order.wait(key, part, kind)
                 self._new_arrivals.append(part)
         call.keys = started
         return columns.select(sorted(index for key in started for index in indices_by_key[key]))
@@ -135,7 +151,7 @@ class PerKeyWaitQueue:
             self._check_at = max(earliest, now + _EXPIRY_CHECK_SECONDS)
         if self._arrived_at:
             out.wake(self._check_at)
-        self.is_active = self._check_at < inf
+        self.is_active = self._check_at < inf or bool(self._checked)
 
     def release(self, answered: Sequence[Call], now: float) -> list[RequestColumns]:
         """Return the operations that can start now that the calls ``answered`` are complete."""
@@ -152,7 +168,8 @@ class PerKeyWaitQueue:
             if order is None:
                 continue
             call.order = None
-            for key in order.finish(call.keys):
+            checked = self._checked.pop(call, None)
+            for key in order.finish_transaction(call.keys, checked) if checked else order.finish(call.keys):
                 for part in self._begin(order, key, now):
                     if part.options.explain:
                         unbatched.append(part)
@@ -165,14 +182,14 @@ class PerKeyWaitQueue:
         return [*batches.values(), *unbatched]
 
     def _begin(self, order: Order, key: bytes, now: float) -> list[RequestColumns]:
-        """Start the first waiting operation on ``key`` and the following ones that can be batched with it."""
+        """Start the first waiting operation on ``key`` and the following ones that can run beside it."""
         started: list[RequestColumns] = []
         size = 0
         while (
             (part := order.next(key)) is not None and len(started) < _MAX_BATCH_OPERATIONS and size < _MAX_BATCH_BYTES
         ):
             options = _deduct_wait(part.options, now - self._arrived_at.get(part, now))
-            if started and (part.kind != started[0].kind or (part.kind in WRITES and options != started[0].options)):
+            if not ((started and _can_batch(started[-1], part.kind, options)) or order.admits_next(key)):
                 break
             order.begin(key)
             part.calls[0].keys = [*part.calls[0].keys, key]
@@ -180,15 +197,13 @@ class PerKeyWaitQueue:
             if awaited is not None:
                 del awaited[key]
                 if awaited:
-                    break
+                    continue
                 del self._awaited[part]
             self._limited[Limit.KEY_ORDER] += now - self._arrived_at.pop(part, now) >= LIMITED_SECONDS
             part.options = options
             part.leave_queue(now)
             size += sum(map(len, filter(None, part.values)))
             started.append(part)
-            if awaited is not None:
-                break
         return started
 
     def _reject(self, part: RequestColumns, out: Effects) -> None:
@@ -207,6 +222,10 @@ class PerKeyWaitQueue:
         # pending.
         if [call.refuse(slot, error) for slot in part.slots][-1]:
             out.reply(call)
+
+
+def _can_batch(started: RequestColumns, kind: str, options: Options) -> bool:
+    return kind == started.kind != TXN and (kind not in WRITES or options == started.options)
 
 
 def _expires_at(part: RequestColumns, arrived_at: float) -> float:

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
+
+CHECK = "check"
+"""The kind of a transaction on a key that it only names in a condition, such as the key of a fence."""
+RENEWAL = "renewal"
+"""The kind of a touch that names a revision, such as the renewal of a lock."""
+_KEEP_REVISION = (CHECK, RENEWAL, "get")
 
 
 class _HasKind(Protocol):
@@ -18,19 +24,24 @@ class KeyOrder(Generic[Item]):
     """One client's in-flight and waiting operations in one keyspace.
 
     ``open`` maps each key with an operation in flight to the kind of that operation. Gets of the same key run
-    concurrently, and so do the operations that :meth:`begin` adds.
+    concurrently, and so do the operations that :meth:`begin` adds. Checks run beside any operation that cannot change
+    the key's revision. A key has the kind ``CHECK`` only while it has no other operation in flight.
 
     Invariant: a key that has a waiting operation also has an operation in flight, or is reserved by a transaction that
     waits for other keys.
     """
 
-    __slots__ = ("_concurrent", "_queues", "open")
+    __slots__ = ("_checks", "_concurrent", "_queued_kinds", "_queues", "open")
 
     def __init__(self) -> None:
         self.open: dict[bytes, str] = {}
         # The number of additional operations in flight, for keys that have more than one.
         self._concurrent: dict[bytes, int] = {}
+        # The number of checks among the operations in flight.
+        self._checks: dict[bytes, int] = {}
         self._queues: dict[bytes, deque[Item]] = {}
+        # The kind of each waiting item on its key, if that is not the item's own kind.
+        self._queued_kinds: dict[tuple[bytes, Item], str] = {}
 
     @property
     def has_waiting(self) -> bool:
@@ -39,38 +50,45 @@ class KeyOrder(Generic[Item]):
 
     def try_start(self, key: bytes, kind: str) -> bool:
         """Return whether an operation can start immediately, and mark it as in flight if it can."""
-        kind_in_flight = self.open.get(key)
-        if kind_in_flight is None:
-            self.open[key] = kind
-            return True
-        if kind_in_flight == kind == "get" and key not in self._queues:
-            self._concurrent[key] = self._concurrent.get(key, 0) + 1
-            return True
-        return False
+        if key in self._queues or not self._admits(key, kind):
+            return False
+        self._start(key, kind)
+        return True
 
-    def wait(self, key: bytes, item: Item) -> None:
-        """Add ``item`` to the end of the queue for ``key``."""
+    def wait(self, key: bytes, item: Item, kind: str) -> None:
+        """Add ``item``, which has ``kind`` on ``key``, to the end of that key's queue."""
         self._queues.setdefault(key, deque()).append(item)
+        if kind != item.kind:
+            self._queued_kinds[key, item] = kind
 
-    def reserve(self, keys: Sequence[bytes], item: Item) -> tuple[list[bytes], dict[bytes, None]]:
-        """Reserve for ``item`` each of ``keys`` that is free, and queue ``item`` on each busy key.
+    def reserve(
+        self, keys: Sequence[bytes], checked: Container[bytes], item: Item
+    ) -> tuple[list[bytes], dict[bytes, None]]:
+        """Reserve for the transaction ``item`` each of ``keys`` that is free, and queue ``item`` on each busy key.
 
-        Return the reserved keys and the busy keys.
+        The transaction only checks the keys in ``checked``. Return the reserved keys and the busy keys.
         """
         reserved: list[bytes] = []
         awaited: dict[bytes, None] = {}
         for key in keys:
-            if self.try_start(key, item.kind):
+            if self.try_start(key, kind := CHECK if key in checked else item.kind):
                 reserved.append(key)
             else:
-                self.wait(key, item)
+                self.wait(key, item, kind)
                 awaited[key] = None
         return reserved, awaited
+
+    def finish_transaction(self, reserved: Sequence[bytes], checked: Container[bytes]) -> Sequence[bytes]:
+        """Like :meth:`finish`, for a transaction that has only checked the keys in ``checked``."""
+        for key in reserved:
+            if key in checked:
+                _decrement(self._checks, key)
+        return self.finish(reserved)
 
     def finish(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Record that one operation on each of ``keys`` has finished.
 
-        Return the keys whose next waiting operation must now start.
+        Return the keys whose next waiting operation may now be able to start.
         """
         in_flight = self.open
         if not self._concurrent and not self._queues:
@@ -84,11 +102,14 @@ class KeyOrder(Generic[Item]):
         unblocked: list[bytes] = []
         for key in keys:
             if concurrent and key in concurrent:
-                self._finish_concurrent(key)
+                _decrement(concurrent, key)
+                if self._checks.get(key, 0) <= concurrent.get(key, 0):
+                    continue
+                in_flight[key] = CHECK
             else:
                 del in_flight[key]
-                if queues and key in queues:
-                    unblocked.append(key)
+            if queues and key in queues:
+                unblocked.append(key)
         return unblocked
 
     def next(self, key: bytes) -> Item | None:
@@ -96,21 +117,23 @@ class KeyOrder(Generic[Item]):
         queue = self._queues.get(key)
         return queue[0] if queue else None
 
+    def admits_next(self, key: bytes) -> bool:
+        """Return whether the first waiting operation on ``key`` may run beside those in flight."""
+        item = self._queues[key][0]
+        return self._admits(key, self._queued_kinds.get((key, item), item.kind))
+
     def begin(self, key: bytes) -> Item:
         """Dequeue the first waiting operation on ``key``, and mark it as in flight alongside any others."""
         queue = self._queues[key]
         item = queue.popleft()
         if not queue:
             del self._queues[key]
-        if key in self.open:
-            self._concurrent[key] = self._concurrent.get(key, 0) + 1
-        else:
-            self.open[key] = item.kind
+        self._start(key, self._queued_kinds.pop((key, item), item.kind) if self._queued_kinds else item.kind)
         return item
 
     def requeue(self, key: bytes, item: Item) -> None:
         """Return ``item``, which was in flight alongside other operations, to the front of the queue."""
-        self._finish_concurrent(key)
+        _decrement(self._concurrent, key)
         self._queues.setdefault(key, deque()).appendleft(item)
 
     def waiting(self) -> Iterator[tuple[bytes, Item]]:
@@ -123,10 +146,27 @@ class KeyOrder(Generic[Item]):
         """Remove the waiting operation ``item`` from its queue."""
         queue = self._queues[key]
         queue.remove(item)
+        self._queued_kinds.pop((key, item), None)
         if not queue:
             del self._queues[key]
 
-    def _finish_concurrent(self, key: bytes) -> None:
-        self._concurrent[key] -= 1
-        if not self._concurrent[key]:
-            del self._concurrent[key]
+    def _admits(self, key: bytes, kind: str) -> bool:
+        in_flight = self.open.get(key)
+        if in_flight is None or in_flight == kind == "get":
+            return True
+        return CHECK in (in_flight, kind) and in_flight in _KEEP_REVISION and kind in _KEEP_REVISION
+
+    def _start(self, key: bytes, kind: str) -> None:
+        in_flight = self.open.get(key)
+        if in_flight is not None:
+            self._concurrent[key] = self._concurrent.get(key, 0) + 1
+        if in_flight is None or in_flight == CHECK:
+            self.open[key] = kind
+        if kind == CHECK:
+            self._checks[key] = self._checks.get(key, 0) + 1
+
+
+def _decrement(counts: dict[bytes, int], key: bytes) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        del counts[key]

@@ -233,6 +233,28 @@ def test_requests_are_not_copied_while_their_node_answers_earlier_ones(world, ke
     assert sum(request["op"] == "incr" for request in faulty.requests) == 40
 
 
+@pytest.mark.parametrize(("keyspace", "expected"), [("default", ["mput"]), ("keys", ["txn"] * 3)])
+def test_the_puts_and_gets_of_a_hot_key_share_requests(world, key, keyspace, expected):
+    faulty = Faulty(world, keyspace)
+    faulty.client.ping()
+    with faulty.client.pipeline() as pipeline:
+        for value in "abc":
+            pipeline.put(key, value)
+        get = pipeline.get(key)
+    assert get.result().value == b"c"
+    assert [request["op"] for request in faulty.requests if {"key", "keys", "put"} & {*request}] == expected
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_reply_shows_that_a_keyspace_is_no_longer_ap(world, key, count):
+    faulty = Faulty(world, "keys")
+    faulty.client.ping()
+    faulty._shell.machine._modes.record_ap("keys")
+    faulty.client.put_many([(key, "first")] * count, raise_on_error=True)
+    faulty.lose_reply()
+    assert faulty.client.put(key, "second").rev
+
+
 def transactions(faulty):
     return [request for request in faulty.requests if request["op"] == "txn"]
 

@@ -8,6 +8,7 @@ import pytest
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
+from kvbus.client.machine import state_machine
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import REQUEST_BYTES, ClientMachine, Send
 from kvbus.client.replies import PutReply
@@ -176,3 +177,18 @@ def test_a_put_that_no_request_can_hold_fails_alone() -> None:
     assert sent(machine, put(b"a", b"1"), huge) == []
     assert values(machine.flush(0.0)) == [b"1"]
     assert isinstance(huge.outcome, TooLarge)
+
+
+@pytest.mark.parametrize("obstacle", ["its key", "frames in flight", "pending operations", "a starting watch"])
+def test_a_renewal_waits_for_nothing(obstacle, monkeypatch) -> None:
+    machine = introduced()
+    if obstacle == "a starting watch":
+        monkeypatch.setattr(machine.watches, "holds", lambda now: True)
+    elif obstacle != "its key":
+        limit = "MAX_FRAMES_IN_FLIGHT" if obstacle == "frames in flight" else "MAX_PENDING_OPERATIONS"
+        monkeypatch.setattr(state_machine, limit, 8)
+    sent(machine, put(b"lock"), *(delete(b"%d" % number) for number in range(20)))
+    renewal = Operation("touch", RequestParams("default", 5000, (("rev", 1),), is_ordered=False), b"lock")
+    (send,) = sent(machine, delete(b"lock"), renewal)
+    assert answered(machine, send) == []
+    assert renewal.outcome == {"ctx": b"c"}
