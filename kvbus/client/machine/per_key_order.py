@@ -138,6 +138,10 @@ class KeyOrders:
                 else:
                     break
 
+    def has_queue(self, operation: Operation) -> bool:
+        """Return whether other operations wait for ``operation`` on its key."""
+        return self._orders[operation.params.keyspace].next(operation.key or b"") is not None
+
     def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
         """Return the operations of a frame that may be resent now.
 

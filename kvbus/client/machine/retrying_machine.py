@@ -12,7 +12,7 @@ from copy import copy
 from math import inf
 from typing import Any
 
-from kvbus.client.api.failover import TEMPORARY
+from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, TEMPORARY
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
 from kvbus.client.machine.batching import Frame
@@ -21,7 +21,7 @@ from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat
 from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.shared_writes import grouped, transaction_of
 from kvbus.client.machine.state_machine import ClientMachine, Send, with_gets
-from kvbus.client.machine.timeouts import closed_in_flight
+from kvbus.client.machine.timeouts import closed_in_flight, is_past_halfway
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, plain_outcome
 from kvbus.errors import ClientError, RequestTimeout
 from kvbus.rejections import rejected_field
@@ -51,6 +51,8 @@ class RetryingMachine(ClientMachine):
         super().__init__(addresses, **settings)
         self._random_bytes = random_bytes
         self._time = 0.0
+        # Whether the latest call has got a prompt result, so that no failover explains a long queue.
+        self._is_healthy = False
         # The running calls, by their first operation.
         self._running: dict[Operation, _Call] = {}
         self._settled: list[Attempt] = []
@@ -113,12 +115,23 @@ class RetryingMachine(ClientMachine):
         if not self._modes.is_known:
             return
         ap = self._modes.ap
-        repeated = {each: None for each in self._waiting if each.params.keyspace not in ap and can_repeat(each)}
+        repeated = {each: None for each in self._waiting if each.params.keyspace not in ap and self._needs_call(each)}
         if repeated:
             self._waiting = [operation for operation in self._waiting if operation not in repeated]
             self._waiting += self._modes.refresh(next(iter(repeated)).params.keyspace, now)
             for operations in grouped(repeated, self._modes, self.batch_keys if self._packing else 1):
                 self._start_call(operations)
+
+    def _needs_call(self, operation: Operation) -> bool:
+        """Return whether to repeat an operation of a CP keyspace.
+
+        Repeated puts on one key take a round trip each. If they arrive faster, the queue would begin to refuse them at
+        half of their deadline. They are then left to the base class, which sends them once, in a shared frame.
+        """
+        if not can_repeat(operation):
+            return False
+        is_late = operation.kind == "put" and is_past_halfway(operation, self._time)
+        return not (is_late and self._is_healthy and self._key_orders.has_queue(operation))
 
     def _start_call(self, operations: Sequence[Operation]) -> None:
         first, frame = operations[0], Frame(ANY_NODE)
@@ -171,6 +184,8 @@ class RetryingMachine(ClientMachine):
         self._split_frame(call.frame, outcome, self._time)
 
     def _complete(self, call: _Call, outcomes: Sequence[Outcome]) -> None:
+        is_prompt = self._time < call.started_at + FIRST_ATTEMPT_SECONDS
+        self._is_healthy = is_prompt and not isinstance(outcomes[0], (RequestTimeout, *TEMPORARY))
         if isinstance(outcomes[0], RequestTimeout):
             for operation in call.frame.operations:
                 self._shed_queue(operation, call.started_at, self._time)
