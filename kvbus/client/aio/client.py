@@ -27,12 +27,13 @@ from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.collection import AsyncCollection
 from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
-from kvbus.client.aio.lock import AsyncLock
+from kvbus.client.aio.lock import AsyncLock, AsyncSemaphore
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_turns import LockTurns
+from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
@@ -105,7 +106,7 @@ class AsyncClient(DefaultOptions):
     ) -> None:
         self._defaults = default_params(keyspace, deadline_ms)
         self._caller = Caller(
-            BatchOperation, self._defaults, UnreadErrors(), monotonic, random, retry_writes=retry_writes
+            BatchOperation, self._defaults, UnreadErrors(), WaitQueues(), monotonic, random, retry_writes=retry_writes
         )
         self._make_machine = partial(
             new_machine,
@@ -588,9 +589,9 @@ class AsyncClient(DefaultOptions):
         value: Text = b"",
         keyspace: str | None = None,
     ) -> AsyncLock:
-        """Create a permit of a semaphore for ``async with``. See :meth:`Client.semaphore`."""
+        """Create a semaphore for ``async with``, which tasks can share. See :meth:`Client.semaphore`."""
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
-        return AsyncLock(self._caller, with_permits(settings, size), self._perform)
+        return AsyncSemaphore(self._caller, with_permits(settings, size), self._perform)
 
     async def close(self) -> None:
         """Stop all watches and close all connections. The client cannot be used afterwards."""
@@ -631,7 +632,7 @@ class AsyncClient(DefaultOptions):
             if isinstance(step, Turn):
                 return await self._perform_in_turn(procedure, step)
             if isinstance(step, Pause):
-                await asyncio.sleep(step.seconds)
+                await (asyncio.sleep(step.seconds) if step.wakeup is None else step.wakeup.wait(step.seconds))
                 result = None
             else:
                 result = await self._gather(cast("Sequence[BatchOperation]", step), has_turn=has_turn)

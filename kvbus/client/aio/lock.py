@@ -1,4 +1,4 @@
-"""The distributed lock of the asyncio client. A background task renews it."""
+"""The distributed lock and semaphore of the asyncio client. A background task renews each lease."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from contextlib import suppress
 from contextvars import Context
 from math import inf
 from types import TracebackType
-from typing import Self
+from typing import Self, cast
 
 from kvbus.client.api.lease import Lease, LockSettings, LockState
+from kvbus.client.api.permits import SemaphoreState
 from kvbus.client.api.procedures import Caller, Procedure
 from kvbus.client.failures import LockLost
 
@@ -18,6 +19,27 @@ _GRACE_SECONDS = 0.25
 """How long a cancelled caller still waits for a release, because it may close the client next."""
 _releases: set[asyncio.Future[None]] = set()
 """The releases in progress. The event loop keeps only weak references to its tasks."""
+
+
+class _Wakeup:
+    """A wake-up counts only during a wait. A waiter reads its queue directly before it waits, so it misses nothing."""
+
+    def __init__(self) -> None:
+        self._future: asyncio.Future[None] | None = None
+
+    def set(self) -> None:
+        if self._future is not None and not self._future.done():
+            self._future.set_result(None)
+
+    async def wait(self, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        self._future = loop.create_future()
+        timer = loop.call_later(seconds, self.set) if seconds < inf else None
+        try:
+            await self._future
+        finally:
+            if timer is not None:
+                timer.cancel()
 
 
 class AsyncLock(LockState):
@@ -30,10 +52,13 @@ class AsyncLock(LockState):
         self._perform = perform
         self._renewer: asyncio.Task[None] | None = None
 
-    async def acquire(self) -> None:
+    async def acquire(self) -> bool:
         """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
 
         If the call is cancelled, it first removes the key that it may have written.
+
+        Returns:
+            True, as the locks of ``asyncio`` do. A call that does not get the lock raises.
 
         Raises:
             LockTimeout: The lock was not acquired within ``timeout_ms``.
@@ -41,7 +66,7 @@ class AsyncLock(LockState):
             WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
-        lease = self._new_lease()
+        lease = self._new_lease(_Wakeup())
         try:
             await self._perform(lease.acquire())
         except GeneratorExit:
@@ -52,6 +77,7 @@ class AsyncLock(LockState):
             raise
         # The renewals outlive the caller's request, so they must not inherit its context, such as its trace.
         self._renewer = asyncio.create_task(self._renew(self._perform, lease), name="kvbus-lock", context=Context())
+        return True
 
     async def release(self) -> None:
         """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
@@ -128,3 +154,47 @@ class AsyncLock(LockState):
             raise
         finally:
             self._is_in_use = False
+
+
+class AsyncSemaphore(SemaphoreState[AsyncLock], AsyncLock):
+    """A distributed semaphore that tasks can share. Its methods are those of :class:`AsyncLock`."""
+
+    def __init__(
+        self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], Awaitable[None]]
+    ) -> None:
+        self._perform = perform
+        super().__init__(caller, settings)
+
+    async def acquire(self) -> bool:
+        """Wait for a further permit."""
+        await (permit := self._permit_to_acquire()).acquire()
+        self._add(permit, is_block=False)
+        return True
+
+    async def release(self) -> None:
+        """Release the caller's permit, or another one if the caller has none."""
+        await self._permit_to_release(ends_block=False).release()
+
+    async def wait_lost(self, timeout_ms: int | None = None) -> bool:
+        """Wait until the caller's permit is no longer held."""
+        return await self._current().wait_lost(timeout_ms)
+
+    async def __aenter__(self) -> Self:
+        await (permit := self._new_permit()).acquire()
+        self._add(permit, is_block=True)
+        return cast("Self", permit)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._permit_to_release(ends_block=True).__aexit__(kind, error, traceback)
+
+    def _new_permit(self) -> AsyncLock:
+        return AsyncLock(self._caller, self._settings, self._perform)
+
+    def _holder(self) -> object:
+        try:
+            return asyncio.current_task()
+        except RuntimeError:
+            # Another thread may read the semaphore's state.
+            return None

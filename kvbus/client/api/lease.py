@@ -17,7 +17,8 @@ from typing import Any, NamedTuple, cast
 from weakref import ref
 
 from kvbus.client.api import requests
-from kvbus.client.api.lock_turns import LockTurn, LockTurns, poll_seconds
+from kvbus.client.api.lock_turns import LockTurn, LockTurns
+from kvbus.client.api.lock_waiters import FIRST_POLL_SECONDS, Waiter, WaitQueue, Wakeup
 from kvbus.client.api.options import NODE_OPTIONS, resolve_params, to_bytes
 from kvbus.client.api.procedures import Caller, Pause, Procedure, reply_to
 from kvbus.client.api.requests import Text
@@ -38,12 +39,13 @@ _MIN_TTL_MS = 100
 _VALID_SHARE = 0.99
 """The fraction of the TTL for which a holder trusts its lock, because its clock may be slower than the leader's."""
 _RENEWALS_PER_TTL = 3
-_FIRST_POLL_SECONDS = 0.01
 _RETRY_SECONDS = 0.05
+_MIN_PAUSE_SECONDS = 0.001
+"""A shorter pause could be lost in the resolution of the clock."""
 _MIN_REQUEST_SECONDS = 1.0
 """The minimum time allowed for one attempt to acquire the lock, so that even a timeout of 0 can succeed."""
 _MAX_PERMITS = 1024
-"""Each poll of a waiter reads the keys of all permits."""
+"""Each poll reads the keys of all permits."""
 _ID_BYTES = 16
 _ID = re.compile(rb"\A[0-9a-f]{32} ")
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported, WrongType)
@@ -102,14 +104,17 @@ def with_permits(settings: LockSettings, size: int) -> LockSettings:
 class Lease:
     """One period of holding a lock. Its procedures must run one at a time, but any thread may call ``seconds_left``.
 
-    ``owner`` is the object through which the program releases the lease. Only leases with an owner take turns.
+    ``owner`` is the object through which the program releases the lease. Only leases with an owner take turns, and
+    share their polls with the client's other waiters. They need a ``wakeup`` for that.
 
     Attributes:
         token: The revision of the write that acquired the lock, or 0 until the lock is acquired.
         loss: The reason why the lease was lost. It is never cleared, so a lost lease stays lost.
     """
 
-    def __init__(self, caller: Caller, settings: LockSettings, owner: LockState | None = None) -> None:
+    def __init__(
+        self, caller: Caller, settings: LockSettings, owner: LockState | None = None, wakeup: Wakeup | None = None
+    ) -> None:
         self._caller, self._settings, self._clock = caller, settings, caller.clock
         kind = "lock" if settings.size is None else "a permit of semaphore"
         self._name = f"{kind} {settings.key.decode(errors='backslashreplace')!r}"
@@ -133,10 +138,9 @@ class Lease:
         # A turn belongs to one holder, but a process may hold several permits of a semaphore at once.
         self._turns = caller.lock_turns if owner is not None and settings.size is None else LockTurns()
         self._key_id, self._turn, self._acquired_at = (settings.keyspace, settings.key), LockTurn(), inf
-        # The values that the latest poll has found, or None if a key was free, the time since which polls have found
-        # them, and the latest time at which a poll has found another holder.
-        self._seen: list[bytes | None] | None = None
-        self._seen_since = self._taken_at = -inf
+        self._queue = WaitQueue() if owner is None else caller.wait_queues.of(*self._key_id, settings.size)
+        self._wakeup = wakeup
+        self._waiter: Waiter | None = None
 
     @property
     def is_inherited(self) -> bool:
@@ -164,6 +168,12 @@ class Lease:
         """Record that the holder has finished. If the TTL expires after this call, the lease does not count as lost."""
         self.seconds_left()
         self._is_active = False
+        self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        if self._waiter is not None:
+            self._queue.leave(self._waiter)
+            self._waiter = None
 
     def raise_if_lost(self) -> None:
         if self.loss is not None:
@@ -185,55 +195,73 @@ class Lease:
             self.raise_if_lost()
 
     def acquire(self) -> Procedure[None]:
-        """Poll with backoff until the lock is acquired. The caller must run :meth:`release` if this fails."""
-        timeout_ms, started_at = self._settings.timeout_ms, self._clock()
-        deadline = inf if timeout_ms is None else started_at + timeout_ms / 1000
-        turn = self._turns.resume(self._key_id, started_at)
-        yields_until = min(started_at + turn.yield_seconds, (started_at + deadline) / 2)
-        self._seen_since = self._taken_at = started_at
-        pause = _FIRST_POLL_SECONDS
-        failure: ClientError | None = None
+        """Wait in the client's queue until the lock is acquired. The caller must run :meth:`release` if this fails."""
+        timeout_ms, now, queue = self._settings.timeout_ms, self._clock(), self._queue
+        deadline = inf if timeout_ms is None else now + timeout_ms / 1000
+        waiter = self._waiter = Waiter(self._wakeup, now, deadline)
+        queue.join(waiter, self._key, self._turns.resume(self._key_id, now))
         while True:
-            free_seconds = poll_seconds(turn.held_seconds) if self._clock() < yields_until else 0.0
-            if free_seconds and self._seen is None:
-                yield Pause(max(0.0, min(self._seen_since + free_seconds, yields_until) - self._clock()))
-            may_take = not free_seconds or self._seen is None
-            try:
-                if (yield from self._try_to_acquire(max(deadline, self._clock() + _MIN_REQUEST_SECONDS), may_take)):
-                    self._is_active, self._acquired_at = True, self._clock()
-                    waited_seconds = self._taken_at - started_at
-                    self._turn = LockTurn(waited_seconds) if waited_seconds or turn.yield_seconds else turn
-                    return
-                failure = None
-            except _PERMANENT:
-                raise
-            except ClientError as error:
-                if failure is None:
-                    _log.warning("%s cannot be acquired at the moment: %s", self._name, error)
-                failure = error
-            remaining = deadline - self._clock()
-            if remaining <= 0:
-                reason = failure or ("another client holds it" if len(self._keys) == 1 else "all permits are taken")
-                raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from failure
-            yield Pause(min(remaining, pause * (0.5 + self._caller.random() / 2)))
-            pause = min(pause * 2, poll_seconds(self._clock() - self._seen_since))
+            if (due_at := min(queue.due_at(waiter, now), deadline)) > now:
+                yield Pause(max(due_at - now, _MIN_PAUSE_SECONDS), waiter.wakeup)
+                now = self._clock()
+                continue
+            is_last = now >= deadline
+            if is_last and queue.is_in_vain(waiter):
+                break
+            if (yield from self._attempt(waiter, max(deadline, now + _MIN_REQUEST_SECONDS), is_last)):
+                self._is_active, self._acquired_at, self._turn = True, self._clock(), queue.begin_turn(self._key)
+                self._stop_waiting()
+                return
+            if (now := self._clock()) >= deadline:
+                break
+        reason = queue.failure or ("another client holds it" if len(self._keys) == 1 else "all permits are taken")
+        raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from queue.failure
 
-    def _try_to_acquire(self, deadline: float, may_take: bool) -> Procedure[bool]:
-        replies = yield from self._poll(deadline)
-        values = [reply.value for reply in replies.values()]
-        if (seen := None if None in values else values) != self._seen:
-            self._seen, self._seen_since = seen, self._clock()
-        own = [key for key, reply in replies.items() if reply.value in self._written]
-        free = [key for key, reply in replies.items() if reply.value is None]
-        if not (own or free):
-            self._taken_at = self._clock()
-        for key in own or (self._in_order_of_attempts(free) if may_take else ()):
-            if key != self._key:
-                # The revision of an earlier attempt must not be used to delete another holder's key.
-                self._key, self._rev, self.token = key, 0, 0
-            if (yield from self._take(replies[key], deadline)):
+    def _attempt(self, waiter: Waiter, deadline: float, is_last: bool) -> Procedure[bool]:
+        """Try to acquire a key. A temporary error is logged once for all waiters, and counts as a failed attempt."""
+        try:
+            is_acquired = yield from self._try_to_acquire(waiter, deadline, is_last)
+        except _PERMANENT:
+            raise
+        except ClientError as error:
+            if self._queue.failure is None:
+                _log.warning("%s cannot be acquired at the moment: %s", self._name, error)
+            if waiter.is_claiming and self._written:
+                waiter.poll_at = self._clock() + FIRST_POLL_SECONDS
+            self._queue.failure, waiter.is_claiming = error, False
+            return False
+        self._queue.failure = None
+        return is_acquired
+
+    def _try_to_acquire(self, waiter: Waiter, deadline: float, is_last: bool) -> Procedure[bool]:
+        queue = self._queue
+        # An earlier write of this lease may have been applied, which only a poll can show.
+        key = None if self._written or is_last else queue.claim(waiter, None, self._clock())
+        if key is None:
+            for own, reply in (yield from self._poll_for_all(waiter, deadline)).items():
+                if reply.value in self._written and (yield from self._take(own, reply, deadline)):
+                    return True
+            key = queue.claim(waiter, self._key if self._written else None, self._clock())
+        while key is not None:
+            if (yield from self._take(key, None, deadline)):
                 return True
+            queue.record_conflict(key, self._clock())
+            key = queue.claim(waiter, None, self._clock())
         return False
+
+    def _poll_for_all(self, waiter: Waiter, deadline: float) -> Procedure[dict[bytes, Any]]:
+        """Poll, and pass the result to the other waiters."""
+        queue, started_at = self._queue, self._clock()
+        queue.begin_poll(waiter, started_at)
+        try:
+            replies = yield from self._poll(deadline)
+        except ClientError as error:
+            if not isinstance(error, _PERMANENT):
+                queue.end_poll(waiter, {}, started_at, self._clock(), self._caller.random())
+            raise
+        values = {key: reply.value for key, reply in replies.items()}
+        queue.end_poll(waiter, values, started_at, self._clock(), self._caller.random())
+        return replies
 
     def _poll(self, deadline: float) -> Procedure[dict[bytes, Any]]:
         """Read the keys. A permit whose partition is unavailable is omitted if another one can be taken."""
@@ -254,17 +282,12 @@ class Lease:
                 raise error
         return replies
 
-    def _in_order_of_attempts(self, free: list[bytes]) -> list[bytes]:
-        """Begin at a random key, so that waiters seldom collide, unless an earlier write may still reach one."""
-        if len(free) < 2:
-            return free
-        is_pending = self._written and self._key in free
-        first = free.index(self._key) if is_pending else int(self._caller.random() * len(free))
-        return free[first:] + free[:first]
-
-    def _take(self, current: Any, deadline: float) -> Procedure[bool]:
-        """Try to acquire the key, which ``current`` has found free or written by this lease."""
-        if current.value is None:
+    def _take(self, key: bytes, current: Any, deadline: float) -> Procedure[bool]:
+        """Try to acquire a key that seems free, or that the reply ``current`` has found written by this lease."""
+        if key != self._key:
+            # The revision of an earlier attempt must not be used to delete another holder's key.
+            self._key, self._rev, self.token = key, 0, 0
+        if current is None:
             stored = b"%s %s" % (self._caller.random_bytes(_ID_BYTES).hex().encode(), self._settings.value)
             self._written.add(stored)
             sent_at = self._clock()
@@ -323,8 +346,9 @@ class Lease:
         self.end()
         held_seconds = self._turn.held_seconds + self._clock() - self._acquired_at
         yield from self._delete()
-        if held_seconds > 0:
-            self._turns.record(self._key_id, LockTurn(self._turn.waited_seconds, held_seconds, self._clock()))
+        turn = LockTurn(self._turn.waited_seconds, held_seconds, self._clock())
+        if held_seconds >= 0 and not self._queue.hand_over(self._key, turn):
+            self._turns.record(self._key_id, turn)
 
     def _delete(self) -> Procedure[None]:
         timeout = min(self._ttl_seconds, self._caller.defaults.deadline_ms / 1000)
@@ -423,9 +447,9 @@ class LockState:
 
         The tokens of different permits of a semaphore are not comparable.
         """
-        if not self._lease.token:
+        if not (token := self._current()._lease.token):
             raise RuntimeError("the lock has no token yet; acquire it first")
-        return self._lease.token
+        return token
 
     @property
     def is_held(self) -> bool:
@@ -439,14 +463,18 @@ class LockState:
             LockLost: The lock was lost, or this process has inherited it through a fork.
             RuntimeError: The lock is not acquired.
         """
-        if not self.is_held:
-            self._lease.raise_if_lost()
+        if not (lease := self._current()._lease).seconds_left():
+            lease.raise_if_lost()
             raise RuntimeError("the lock is not acquired")
 
-    def _new_lease(self) -> Lease:
+    def _current(self) -> LockState:
+        """Return the lock that the caller means. A semaphore returns one of its permits."""
+        return self
+
+    def _new_lease(self, wakeup: Wakeup) -> Lease:
         if self._is_in_use:
             raise RuntimeError("this lock object is in use and is not reentrant; call client.lock() for each holder")
-        self._is_in_use, self._lease = True, Lease(self._caller, self._settings, self)
+        self._is_in_use, self._lease = True, Lease(self._caller, self._settings, self, wakeup)
         return self._lease
 
 
@@ -454,4 +482,4 @@ def fence_of(lock: object) -> Fence:
     """Return the condition that ``transact(fence=lock)`` adds to its commit."""
     if not isinstance(lock, LockState):
         raise TypeError(f"fence must be a lock or a permit, not {type(lock).__name__}")
-    return cast("Lease", vars(lock)["_lease"]).fence()
+    return cast("Lease", cast("Any", lock)._current()._lease).fence()

@@ -2,7 +2,8 @@
 
 Waiters poll, so a holder that takes its lock again at once would always win. After a *turn* of consecutive leases, the
 holder therefore *yields*: it takes the lock only after seeing it free for the waiters' whole polling interval. It keeps
-yielding for most of a round of turns, so that those who have waited longer go first.
+yielding for most of a round of turns, so that those who have waited longer go first. A turn also continues
+while a client hands a lock or a permit from one of its waiters to the next.
 """
 
 from __future__ import annotations

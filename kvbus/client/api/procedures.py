@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.lock_turns import LockTurns
+from kvbus.client.api.lock_waiters import WaitQueues, Wakeup
 from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
@@ -41,9 +42,10 @@ T = TypeVar("T")
 
 
 class Pause(NamedTuple):
-    """A step that sleeps."""
+    """A step that sleeps. If it has a ``wakeup``, the client waits for that instead, for at most ``seconds``."""
 
     seconds: float
+    wakeup: Wakeup | None = None
 
 
 class Turn(NamedTuple):
@@ -65,6 +67,7 @@ class Caller(NamedTuple):
     factory: OperationFactory[Operation]
     defaults: RequestParams
     unread: UnreadErrors
+    wait_queues: WaitQueues
     clock: Callable[[], float]
     random: Callable[[], float]
     random_bytes: Callable[[int], bytes] = os.urandom

@@ -1,17 +1,33 @@
-"""The distributed lock of the blocking client. A background thread renews it."""
+"""The distributed lock and semaphore of the blocking client. A background thread renews each lease."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from threading import Event, Thread
+from queue import Empty, SimpleQueue
+from threading import Event, Thread, get_ident
 from types import TracebackType
-from typing import Self
+from typing import Self, cast
 
 from kvbus.client.api.lease import Lease, LockSettings, LockState
+from kvbus.client.api.lock_waiters import STALL_SECONDS
+from kvbus.client.api.permits import SemaphoreState
 from kvbus.client.api.procedures import Caller, Procedure
 from kvbus.client.failures import LockLost
+
+
+class _Wakeup:
+    def __init__(self) -> None:
+        self._signals: SimpleQueue[None] = SimpleQueue()
+
+    def set(self) -> None:
+        self._signals.put(None)
+
+    def wait(self, seconds: float) -> None:
+        """Wait at most until the thread that should send the wake-up counts as stalled."""
+        with suppress(Empty):
+            self._signals.get(timeout=min(seconds, STALL_SECONDS))
 
 
 class Lock(LockState):
@@ -23,8 +39,11 @@ class Lock(LockState):
         self._ended = Event()
         self._renewer: Thread | None = None
 
-    def acquire(self) -> None:
+    def acquire(self) -> bool:
         """Wait for the lock and start renewing it. A ``with`` statement calls this method.
+
+        Returns:
+            True, as the locks of ``threading`` do. A call that does not get the lock raises.
 
         Raises:
             LockTimeout: The lock was not acquired within ``timeout_ms``.
@@ -32,7 +51,7 @@ class Lock(LockState):
             WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
-        lease = self._new_lease()
+        lease = self._new_lease(_Wakeup())
         self._ended = Event()
         try:
             self._perform(lease.acquire())
@@ -45,6 +64,7 @@ class Lock(LockState):
             self._release(lease)
             raise
         self._renewer = renewer
+        return True
 
     def release(self) -> None:
         """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
@@ -113,3 +133,41 @@ class Lock(LockState):
             self._perform(lease.release())
         finally:
             self._is_in_use = False
+
+
+class Semaphore(SemaphoreState[Lock], Lock):
+    """A distributed semaphore that threads can share. Its methods are those of :class:`Lock`."""
+
+    def __init__(self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], None]) -> None:
+        self._perform = perform
+        super().__init__(caller, settings)
+
+    def acquire(self) -> bool:
+        """Wait for a further permit."""
+        (permit := self._permit_to_acquire()).acquire()
+        self._add(permit, is_block=False)
+        return True
+
+    def release(self) -> None:
+        """Release the caller's permit, or another one if the caller has none."""
+        self._permit_to_release(ends_block=False).release()
+
+    def wait_lost(self, timeout_ms: int | None = None) -> bool:
+        """Wait until the caller's permit is no longer held."""
+        return self._current().wait_lost(timeout_ms)
+
+    def __enter__(self) -> Self:
+        (permit := self._new_permit()).acquire()
+        self._add(permit, is_block=True)
+        return cast("Self", permit)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._permit_to_release(ends_block=True).__exit__(kind, error, traceback)
+
+    def _new_permit(self) -> Lock:
+        return Lock(self._caller, self._settings, self._perform)
+
+    def _holder(self) -> object:
+        return get_ident()

@@ -11,6 +11,7 @@ from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
 from kvbus.client.api.lease import lock_settings, with_permits
+from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.modify import Merge
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
@@ -35,7 +36,7 @@ from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.collection import Collection
-from kvbus.client.sync.lock import Lock
+from kvbus.client.sync.lock import Lock, Semaphore
 from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.errors import ClientError
 
@@ -59,7 +60,9 @@ class BlockingOperations(DefaultOptions, ABC):
         retry_writes: bool = False,
     ) -> None:
         self._defaults = defaults
-        self._caller = Caller(Operation, defaults, UnreadErrors(), clock, random, retry_writes=retry_writes)
+        self._caller = Caller(
+            Operation, defaults, UnreadErrors(), WaitQueues(), clock, random, retry_writes=retry_writes
+        )
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modify_locks = {os.getpid(): ModifyLocks()}
@@ -635,7 +638,8 @@ class BlockingOperations(DefaultOptions, ABC):
     ) -> Lock:
         """Create a :class:`kvbus.Lock` that up to ``size`` holders can have at once (CP keyspaces only).
 
-        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Waiters are not served in any order.
+        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Threads can share the semaphore: each
+        ``with`` statement takes a permit and returns it. The waiters of one client are served in order of arrival.
 
         Args:
             name: The semaphore's name. A ``str`` is encoded as UTF-8.
@@ -646,10 +650,10 @@ class BlockingOperations(DefaultOptions, ABC):
             keyspace: The keyspace to use instead of the client's default.
 
         Returns:
-            A permit, which is not acquired yet. ``with`` acquires and releases it.
+            The semaphore, which holds no permit yet.
         """
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
-        return Lock(self._caller, with_permits(settings, size), self._perform)
+        return Semaphore(self._caller, with_permits(settings, size), self._perform)
 
     def scan(
         self,
@@ -882,7 +886,10 @@ class BlockingOperations(DefaultOptions, ABC):
                 locks = self._modify_locks.get(process) or self._modify_locks.setdefault(process, ModifyLocks())
                 with locks.hold(step, self._caller.clock) as waited:
                     return self._perform(procedure, waited)
-            result = self._pause(step.seconds) if isinstance(step, Pause) else self._many(step)
+            if isinstance(step, Pause):
+                result = self._pause(step.seconds) if step.wakeup is None else step.wakeup.wait(step.seconds)
+            else:
+                result = self._many(step)
 
     def _one(self, operation: Operation) -> Outcome:
         self._run([operation])

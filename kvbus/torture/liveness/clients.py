@@ -10,6 +10,7 @@ from typing import NamedTuple, cast
 
 from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.lease import Lease, LockSettings
+from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.api.procedures import Caller, Pause, Procedure
@@ -181,7 +182,13 @@ class Clients:
         """Acquire a lock and renew it until the workload ends. A lock that is older than the fault must survive it."""
         timeline, params = self._timeline, default_params(keyspace, _DEADLINE_MS)
         caller = Caller(
-            ScriptOperation, params, UnreadErrors(), lambda: timeline.now, self._rng.random, self._rng.randbytes
+            ScriptOperation,
+            params,
+            UnreadErrors(),
+            WaitQueues(),
+            lambda: timeline.now,
+            self._rng.random,
+            self._rng.randbytes,
         )
         lease = Lease(caller, LockSettings(key, b"", _LOCK_TTL_MS, _DEADLINE_MS, keyspace))
         procedure, description = lease.acquire(), "acquisition"

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
 from time import monotonic, sleep
 
@@ -49,6 +50,23 @@ def test_blocking_lock_renews_itself_and_reports_its_loss(node):
             client.delete("sync")
         with pytest.raises(KeyError), lock:
             raise KeyError(client.delete("sync"))
+
+
+def test_threads_share_a_semaphore(node):
+    def work(_):
+        with limit as permit:
+            permits.append(permit)
+            count = sum(each.is_held for each in permits)
+            sleep(0.05)
+            return count, limit.token == permit.token
+
+    with Client(node.addresses) as client, ThreadPoolExecutor(12) as pool:
+        limit, permits = client.semaphore("threads", 3, ttl_ms=60_000, timeout_ms=30_000), []
+        counts, has_own_tokens = zip(*pool.map(work, range(24)), strict=True)
+        assert (max(counts), all(has_own_tokens)) == (3, True)
+        assert limit.acquire() is True
+        pool.submit(limit.release).result()
+        assert list(client.scan("threads/")) == []
 
 
 def test_closing_the_client_loses_its_lock(node):

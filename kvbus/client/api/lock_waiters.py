@@ -1,0 +1,193 @@
+"""The queue in which the waiters of one client share the polls of a lock or a semaphore.
+
+If each waiter polled, the load would grow with their number, and the waiters would slow down the holders. Only the
+first waiter therefore acts. It polls, *claims* a key that is free and wakes the next waiter, which claims a further key
+without a poll. A local release frees its key in the same way. The queue only saves requests: the write of the key
+decides who holds it, so outdated knowledge costs no more than a conflict.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import OrderedDict
+from collections.abc import Mapping
+from math import inf
+from threading import RLock
+from typing import Any, Protocol
+from weakref import WeakValueDictionary
+
+from kvbus.client.api.lock_turns import LockTurn, poll_seconds
+from kvbus.errors import ClientError
+
+FIRST_POLL_SECONDS = 0.01
+STALL_SECONDS = 1.0
+"""Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
+
+
+class Wakeup(Protocol):
+    """The means by which a task or a thread waits. The result of ``wait`` is awaited in the asyncio client."""
+
+    def set(self) -> None: ...
+
+    def wait(self, seconds: float) -> Any: ...
+
+
+class Waiter:
+    """One call of ``acquire``.
+
+    Attributes:
+        yields_until: The time after which the waiter leaves no key to other clients, because its timeout is near.
+        poll_at: The time of the poll that shows whether the waiter's own write was applied, if that is unknown.
+    """
+
+    __slots__ = ("is_claiming", "is_polling", "joined_at", "poll_at", "wakeup", "yields_until")
+
+    def __init__(self, wakeup: Wakeup | None, joined_at: float, deadline: float) -> None:
+        self.wakeup, self.joined_at, self.yields_until = wakeup, joined_at, (joined_at + deadline) / 2
+        self.poll_at = inf
+        self.is_claiming = self.is_polling = False
+
+
+class WaitQueue:
+    """The waiters for one lock or semaphore, in the order of their arrival. Threads can share it.
+
+    Attributes:
+        failure: The error of the latest attempt of any waiter.
+    """
+
+    def __init__(self) -> None:
+        # The lock is reentrant, because a signal handler may use the client.
+        self._lock = RLock()
+        self._waiters: OrderedDict[Waiter, None] = OrderedDict()
+        self._open(0.0)
+
+    def _open(self, now: float) -> None:
+        """Forget everything, because nobody has polled while the queue was empty."""
+        self.failure: ClientError | None = None
+        self._opened_at = self._seen_since = now
+        self._poll_at = self._polled_at = -inf
+        self._pause_seconds = FIRST_POLL_SECONDS
+        # The values that the latest poll has found. They have not changed since ``_seen_since``.
+        self._seen: Mapping[bytes, bytes | None] = {}
+        # The time since which each key is free, and the latest time at which another holder had it.
+        self._free_since: dict[bytes, float] = {}
+        self._taken_at: dict[bytes, float] = {}
+        # The time of each key's latest claim or release. A poll that began before that is outdated for the key.
+        self._changed_at: dict[bytes, float] = {}
+        # The turn that each key's next lease continues, and the time at which its previous lease ended.
+        self._turns: dict[bytes, tuple[LockTurn, float]] = {}
+
+    def join(self, waiter: Waiter, key: bytes, turn: LockTurn) -> None:
+        """Add a waiter. If it is the only one, it continues ``turn`` on ``key``."""
+        with self._lock:
+            if not self._waiters:
+                self._open(waiter.joined_at)
+                self._turns[key] = turn, waiter.joined_at
+            self._waiters[waiter] = None
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a waiter. If it has not finished its poll, the next one polls at once."""
+        with self._lock:
+            self._waiters.pop(waiter, None)
+            if waiter.is_polling:
+                self._poll_at = -inf
+            self._wake_first()
+
+    def due_at(self, waiter: Waiter, now: float) -> float:
+        """Return the time at which ``waiter`` should claim a key or poll, unless it is woken before."""
+        with self._lock:
+            due_at = min((self._poll_at, waiter.poll_at, *(self._free_at(key, waiter) for key in self._free_since)))
+            if self._first() is waiter:
+                return due_at
+            return now if now >= max(due_at, waiter.joined_at) + STALL_SECONDS else inf
+
+    def is_in_vain(self, waiter: Waiter) -> bool:
+        """Return whether a waiter behind others can give up, because a poll since its arrival has left no key."""
+        with self._lock:
+            return self._first() is not waiter and self._polled_at >= waiter.joined_at and not self._free_since
+
+    def begin_poll(self, waiter: Waiter, now: float) -> None:
+        """Record that ``waiter`` polls, so that no other waiter does."""
+        waiter.is_polling, waiter.poll_at, self._poll_at = True, inf, now + self._pause_seconds
+
+    def end_poll(
+        self, waiter: Waiter, values: Mapping[bytes, bytes | None], started_at: float, now: float, random: float
+    ) -> None:
+        """Record the value of each key that a poll could read, and schedule the next poll with backoff.
+
+        ``random`` is a number from 0 to 1. The claims begin at a random key, so that different clients seldom collide.
+        """
+        with self._lock:
+            if values != self._seen:
+                self._seen, self._seen_since = values, now
+            keys, first = [*values], int(random * len(values))
+            for key in (*keys[first:], *keys[:first], *self._free_since):
+                if self._changed_at.get(key, -inf) > started_at:
+                    continue
+                if key in values and values[key] is None:
+                    self._free_since.setdefault(key, now)
+                else:
+                    self._free_since.pop(key, None)
+                    if key in values:
+                        self._taken_at[key] = now
+            waiter.is_polling, self._polled_at = False, max(self._polled_at, started_at)
+            self._poll_at = now + self._pause_seconds * (0.5 + random / 2)
+            self._pause_seconds = min(self._pause_seconds * 2, poll_seconds(now - self._seen_since))
+            self._wake_first()
+
+    def claim(self, waiter: Waiter, preferred: bytes | None, now: float) -> bytes | None:
+        """Return a key that ``waiter`` should try to write, or None if it must go on waiting in its place."""
+        with self._lock:
+            free = [key for key in self._free_since if self._free_at(key, waiter) <= now]
+            key = preferred if preferred in free else next(iter(free), None)
+            waiter.is_claiming = key is not None
+            if key is not None:
+                del self._free_since[key]
+                self._changed_at[key] = now
+                self._wake_first()
+            return key
+
+    def record_conflict(self, key: bytes, now: float) -> None:
+        """Record that another holder has taken a key that seemed free."""
+        self._taken_at[key] = now
+
+    def begin_turn(self, key: bytes) -> LockTurn:
+        """Return the turn of the lease that has acquired ``key``."""
+        with self._lock:
+            turn, since = self._turns.pop(key, (LockTurn(), self._opened_at))
+            waited_seconds = max(0.0, self._taken_at.pop(key, since) - since)
+            return LockTurn(waited_seconds) if waited_seconds or turn.yield_seconds else turn
+
+    def hand_over(self, key: bytes, turn: LockTurn) -> bool:
+        """Offer a key that a local holder has released, and return whether anyone is waiting."""
+        with self._lock:
+            self._free_since[key] = self._changed_at[key] = turn.released_at
+            self._turns[key] = turn, turn.released_at
+            self._wake_first()
+            return bool(self._waiters)
+
+    def _free_at(self, key: bytes, waiter: Waiter) -> float:
+        """Return the time from which ``waiter`` may claim a free key. After a turn, other clients may go first."""
+        free_since = self._free_since[key]
+        turn, since = self._turns.get(key, (None, 0.0))
+        if turn is None or not turn.yield_seconds:
+            return free_since
+        return min(free_since + poll_seconds(turn.held_seconds), since + turn.yield_seconds, waiter.yields_until)
+
+    def _first(self) -> Waiter | None:
+        return next((waiter for waiter in self._waiters if not waiter.is_claiming), None)
+
+    def _wake_first(self) -> None:
+        if (first := self._first()) is not None and first.wakeup is not None:
+            first.wakeup.set()
+
+
+class WaitQueues:
+    """The queues of one client. A queue exists for as long as a lease refers to it."""
+
+    def __init__(self) -> None:
+        self._queues: WeakValueDictionary[tuple[int, str, bytes, int | None], WaitQueue] = WeakValueDictionary()
+
+    def of(self, keyspace: str, key: bytes, size: int | None) -> WaitQueue:
+        """Return the queue of a lock, or of a semaphore with ``size`` permits. A forked child has its own queues."""
+        return self._queues.setdefault((os.getpid(), keyspace, key, size), WaitQueue())

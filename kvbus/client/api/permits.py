@@ -1,0 +1,82 @@
+"""The permits that several tasks or threads hold through one semaphore object.
+
+Each permit is a lock object of its own, which the ``with`` statement returns. A call on the semaphore itself refers to
+the latest permit of its *holder*, which is the calling task or thread. As with Python's semaphores, a holder without a
+permit may release that of another one.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from threading import RLock
+from typing import Generic, NamedTuple, TypeVar
+
+from kvbus.client.api.lease import LockSettings, LockState
+from kvbus.client.api.procedures import Caller
+
+Permit = TypeVar("Permit", bound=LockState)
+
+
+class _Entry(NamedTuple, Generic[Permit]):
+    permit: Permit
+    holder: object
+    # The entry of a ``with`` block lasts until its end, even if the permit is released inside the block.
+    is_block: bool
+
+
+class SemaphoreState(LockState, Generic[Permit]):
+    """The part of the semaphores that performs no I/O."""
+
+    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+        LockState.__init__(self, caller, settings)
+        self._entries: list[_Entry[Permit]] = []
+        self._entries_lock = RLock()
+        # The token and the loss of a permit can still be read after its release.
+        self._latest: Permit = self._new_permit()
+
+    @abstractmethod
+    def _new_permit(self) -> Permit: ...
+
+    @abstractmethod
+    def _holder(self) -> object: ...
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the caller's permit is held, or any permit if the caller has none."""
+        return any(entry.permit.is_held for entry in self._own(self._entries) or [*self._entries])
+
+    def _current(self) -> Permit:
+        entries = self._own(self._entries) or [*self._entries]
+        if len(entries) > 1:
+            raise RuntimeError(
+                "the semaphore has several holders, and the caller is none of them; use the permit that the with "
+                "statement returns"
+            )
+        return entries[0].permit if entries else self._latest
+
+    def _own(self, entries: list[_Entry[Permit]]) -> list[_Entry[Permit]]:
+        """Return a list with the caller's latest entry, or an empty list."""
+        holder = self._holder()
+        return [entry for entry in entries if entry.holder == holder][-1:]
+
+    def _permit_to_acquire(self) -> Permit:
+        """Return a new permit, or one that was released inside its ``with`` block, whose end then releases it again."""
+        idle = [entry for entry in self._entries if not entry.permit._is_in_use]
+        return (self._own(idle) or idle)[0].permit if idle else self._new_permit()
+
+    def _add(self, permit: Permit, *, is_block: bool) -> None:
+        with self._entries_lock:
+            if all(entry.permit is not permit for entry in self._entries):
+                self._entries.append(_Entry(permit, self._holder(), is_block))
+
+    def _permit_to_release(self, *, ends_block: bool) -> Permit:
+        """Choose the caller's latest permit, or else the oldest one that was acquired in the same way."""
+        with self._entries_lock:
+            entries = [entry for entry in self._entries if ends_block or entry.permit._is_in_use]
+            alike = [entry for entry in entries if entry.is_block == ends_block]
+            for entry in self._own(alike) or self._own(entries) or alike or entries:
+                if ends_block or not entry.is_block:
+                    self._entries.remove(entry)
+                self._latest = entry.permit
+                break
+            return self._latest

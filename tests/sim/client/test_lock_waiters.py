@@ -1,0 +1,163 @@
+"""Tasks share one semaphore object, and the waiters of one client share one poll."""
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from kvbus import ClientError, LockLost, LockTimeout
+
+pytestmark = [
+    pytest.mark.asyncio,
+    pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": {"mode": "cp", "placement": "tags"}}),
+]
+TTL_MS = 60_000
+
+
+def new_lock(client, size, **options):
+    return (
+        client.semaphore("{a}", size, ttl_ms=TTL_MS, **options)
+        if size
+        else client.lock("{a}", ttl_ms=TTL_MS, **options)
+    )
+
+
+async def held_keys(client):
+    return len([entry async for entry in client.scan("{a}")])
+
+
+@pytest.mark.parametrize("size", [None, 2])
+async def test_acquire_returns_true(kvbus_cluster, size):
+    async with kvbus_cluster.async_client() as client:
+        lock = new_lock(client, size)
+        assert await lock.acquire() is True
+        await lock.release()
+
+
+async def test_each_task_of_a_shared_semaphore_has_its_own_permit(kvbus_cluster):
+    async def work(number):
+        async with limit as permit:
+            counts.append(await held_keys(client))
+            assert (limit.token, limit.is_held) == (permit.token, True)
+            if number == 0:
+                await client.delete(permit._lease._key)
+            await client.transact(lambda t: t.put(f"done{{a}}{number}", ""), fence=limit)
+            await asyncio.sleep(0.1)
+
+    async with kvbus_cluster.async_client() as client:
+        limit, counts = new_lock(client, 3), []
+        outcomes = await asyncio.gather(*map(work, range(9)), return_exceptions=True)
+        assert (type(outcomes[0]), outcomes[1:]) == (LockLost, [None] * 8)
+        assert (max(counts), await held_keys(client), limit.is_held) == (3, 0, False)
+
+
+async def test_any_task_can_release_a_permit(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        limit = new_lock(client, 3)
+        await asyncio.gather(limit.acquire(), limit.acquire())
+        with pytest.raises(RuntimeError, match="use the permit that the with statement returns"):
+            limit.check()
+        async with limit:
+            await limit.release()
+            assert await held_keys(client) == 2
+            await asyncio.create_task(limit.acquire())
+        await limit.release()
+        assert limit.token
+        await limit.release()
+        assert await held_keys(client) == 0
+        with pytest.raises(RuntimeError, match="not acquired"):
+            await limit.release()
+
+
+@pytest.mark.parametrize("size", [None, 4])
+async def test_waiters_are_served_in_order_and_at_once_with_a_few_requests_each(kvbus_cluster, size):
+    async def work(number):
+        async with new_lock(client, size):
+            order.append(number)
+            await asyncio.sleep(0.01)
+
+    async with kvbus_cluster.async_client() as client:
+        await client.get("{a}")
+        order, operations, started_at, submit = [], [], kvbus_cluster.now(), client._call_order.submit
+        client._call_order.submit = lambda operation: operations.append(operation) or submit(operation)
+        await asyncio.gather(*map(work, range(40)))
+        # Waiters that write different keys at the same time may get their replies in any order.
+        assert all(abs(number - place) < (size or 1) for place, number in enumerate(order))
+        assert kvbus_cluster.now() - started_at < 40 / (size or 1) * 0.02
+        assert len(operations) < 3 * 40
+
+
+async def test_a_client_with_waiters_leaves_permits_to_another_client(kvbus_cluster):
+    async def work():
+        while True:
+            async with new_lock(busy, 2):
+                await asyncio.sleep(0.2)
+
+    async with kvbus_cluster.async_client() as busy, kvbus_cluster.async_client() as other:
+        workers = [asyncio.create_task(work()) for _ in range(10)]
+        for _ in range(3):
+            await asyncio.sleep(0.7)
+            async with new_lock(other, 2, timeout_ms=2500):
+                pass
+        assert all(each.cancel() for each in workers)
+        await asyncio.wait(workers)
+
+
+async def test_waiters_that_give_up_do_not_hold_up_the_next_one(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client, kvbus_cluster.async_client() as other:
+        async with new_lock(other, None):
+            locks = [new_lock(client, None, timeout_ms=each) for each in (None, 300, 0, None, 100)]
+            waiters = [asyncio.create_task(lock.acquire()) for lock in locks]
+            await asyncio.sleep(0.15)
+            assert [each.done() for each in waiters] == [False, False, True, False, True]
+            waiters[0].cancel()
+            await asyncio.sleep(0.2)
+        assert await asyncio.wait_for(waiters[3], 0.2)
+        assert {type(waiters[each].exception()) for each in (1, 2, 4)} == {LockTimeout}
+        await locks[3].release()
+
+
+async def test_closing_the_client_ends_all_its_waiters(kvbus_cluster):
+    async with kvbus_cluster.async_client() as other, new_lock(other, None):
+        client = kvbus_cluster.async_client()
+        waiters = [asyncio.create_task(new_lock(client, None).acquire()) for _ in range(20)]
+        await asyncio.sleep(1)
+        await client.close()
+        await asyncio.wait(waiters, timeout=0.5)
+        assert {type(each.exception()) for each in waiters} == {RuntimeError}
+
+
+async def test_a_waiter_recognises_its_own_write_after_a_lost_reply(kvbus_cluster):
+    async def work():
+        async with new_lock(client, 2, timeout_ms=3000):
+            kvbus_cluster.lose_next_reply()
+
+    async with kvbus_cluster.async_client(deadline_ms=100) as client:
+        kvbus_cluster.lose_next_reply()
+        kvbus_cluster.lose_next_reply()
+        await asyncio.gather(*(work() for _ in range(5)))
+        assert await held_keys(client) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.kvbus(mode="sim", nodes=3, keyspaces={"default": "cp"})
+async def test_shared_semaphores_keep_their_size_and_recover_through_random_faults(kvbus_cluster):
+    async def work(limit):
+        async with limit as permit:
+            permits.append(permit)
+            counts.append(sum(each.is_held for each in permits))
+            await asyncio.sleep(random.uniform(0, 0.5))
+
+    async def repeat(limit):
+        for _ in range(6):
+            with suppress(LockLost, LockTimeout, ClientError, TimeoutError):
+                await asyncio.wait_for(work(limit), random.uniform(0, 10))
+
+    async with kvbus_cluster.async_client("n1") as one, kvbus_cluster.async_client("n2") as other:
+        limits, permits, counts = [each.semaphore("pool", 3, ttl_ms=1500) for each in (one, other)] * 8, [], []
+        with kvbus_cluster.random_faults():
+            await asyncio.gather(*map(repeat, limits))
+        await asyncio.sleep(10)
+        await asyncio.wait_for(asyncio.gather(*map(work, limits)), 10)
+    assert max(counts) == 3
