@@ -229,11 +229,15 @@ def transaction_keys(params: RequestParams) -> list[bytes]:
 
 def checked_keys(params: RequestParams) -> Container[bytes]:
     """Return the keys that a transaction names only in its conditions."""
-    fields = cast("dict[str, Any]", dict(params.options))
-    if "expect" not in fields:
-        return _NO_KEYS
-    used = {*fields.get("delete", ()), *fields.get("get", ()), *(item[0] for item in fields.get("put", ()))}
-    return {key for key, _ in fields["expect"]} - used
+    checked: dict[bytes, int] = {}
+    # ``txn`` puts the conditions before the other fields that have keys.
+    for name, items in params.options:
+        if name == "expect":
+            checked = dict(cast("Iterable[tuple[bytes, int]]", items))
+        elif checked and name in ("put", "delete", "get"):
+            for item in cast("Iterable[Any]", items):
+                checked.pop(item[0] if name == "put" else item, None)
+    return checked
 
 
 def _pairs(mapping: object, name: str) -> Iterable[tuple[object, object]]:

@@ -13,7 +13,7 @@ a key that it only checks, so the fenced transactions of one lock run in paralle
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import cast
 
 from kvbus.client.api.operation import Operation
@@ -40,6 +40,8 @@ class KeyOrders:
     def __init__(self) -> None:
         self.renewals: list[Operation] = []
         self._orders: dict[str, KeyOrder[Operation]] = {}
+        # The keys of each transaction, and those among them that it only checks.
+        self._keys: dict[Operation, tuple[list[bytes], Container[bytes]]] = {}
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[Operation, dict[bytes, None]] = {}
 
@@ -62,7 +64,8 @@ class KeyOrders:
                     continue
                 if operation.kind == TXN:
                     operation.deadline = now + seconds
-                    _, awaited = order.reserve(transaction_keys(params), checked_keys(params), operation)
+                    keys, checked = self._keys[operation] = transaction_keys(params), checked_keys(params)
+                    _, awaited = order.reserve(keys, checked, operation)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:
@@ -85,9 +88,10 @@ class KeyOrders:
             return []
         order = self._orders[operation.params.keyspace]
         if operation.kind == TXN:
-            unreserved = self._awaited.pop(operation, {})
-            keys = [key for key in transaction_keys(operation.params) if key not in unreserved]
-            freed = order.finish_transaction(keys, checked_keys(operation.params))
+            keys, checked = self._keys.pop(operation)
+            if unreserved := self._awaited.pop(operation, None):
+                keys = [key for key in keys if key not in unreserved]
+            freed = order.finish_transaction(keys, checked) if checked else order.finish(keys)
         elif len(operations) == 1:
             freed = order.finish((key,))
         else:

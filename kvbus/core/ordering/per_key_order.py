@@ -50,6 +50,9 @@ class KeyOrder(Generic[Item]):
 
     def try_start(self, key: bytes, kind: str) -> bool:
         """Return whether an operation can start immediately, and mark it as in flight if it can."""
+        if key not in self.open and kind != CHECK:
+            self.open[key] = kind
+            return True
         if key in self._queues or not self._admits(key, kind):
             return False
         self._start(key, kind)
