@@ -7,9 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 from time import monotonic, sleep
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import TypeVar
 
 from kvbus.client import Client, Unreachable
+from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.errors import (
     ClientError,
     Conflict,
@@ -64,13 +65,6 @@ def through_failover(call: Callable[[], Result], seconds: float = FAILOVER_SECON
         sleep(_PAUSE_SECONDS)
 
 
-@runtime_checkable
-class SimulatedProber(Protocol):
-    """A simulated client. It probes in virtual time, because a thread would outlive the test and ignore its seed."""
-
-    def start_probe(self, key: str, pause_seconds: float) -> Callable[[], bool]: ...
-
-
 class CircuitBreaker:
     """Skips all calls after one has found no responding node, until a background thread gets a response again.
 
@@ -101,8 +95,10 @@ class CircuitBreaker:
 
     def _start_probe(self) -> Callable[[], bool]:
         """Start probing, and return a function that reports whether the probe is still running."""
-        if isinstance(self._client, SimulatedProber):
-            return self._client.start_probe(_PROBE_KEY, _PAUSE_SECONDS)
+        simulation: BlockingSimulation | None = getattr(self._client, "_simulation", None)
+        if simulation is not None:
+            # A thread would outlive the test and ignore its seed.
+            return simulation.start_probe(vars(self._client)["_defaults"], _PROBE_KEY, _PAUSE_SECONDS)
         # A forked child does not have this thread, so it finds out for itself whether the cluster responds.
         prober = Thread(target=self._probe, name="kvbus-cache-probe", daemon=True)
         prober.start()

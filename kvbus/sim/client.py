@@ -6,17 +6,18 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from random import Random
-from typing import NoReturn, Protocol
+from typing import Protocol
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retrying_machine import new_machine
-from kvbus.client.machine.state_machine import SWEEP_SECONDS, Routing
+from kvbus.client.machine.state_machine import SWEEP_SECONDS
+from kvbus.client.settings import ClientSettings
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.errors import ConfigError, RequestTimeout
+from kvbus.errors import RequestTimeout
 from kvbus.sim.network import Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
@@ -58,18 +59,13 @@ class ClientShell:
         timeline: Timeline,
         network: Network,
         port: Port,
+        settings: ClientSettings,
         *,
-        routing: Routing = "direct",
         beside: int | None = None,
         first_home: int = 0,
-        packing: bool = True,
-        retry_writes: bool = False,
     ) -> None:
-        self.retry_writes = retry_writes
-        new_id = Random(f"ids {end} {first_home}").randbytes if retry_writes else None
-        self.machine = new_machine(
-            addresses, new_id, routing=routing, packing=packing, client_name="kvbus-python/sim", node_offset=first_home
-        )
+        self.settings, new_id = settings, Random(f"ids {end} {first_home}").randbytes
+        self.machine = new_machine(addresses, settings, new_id, client_name="kvbus-python/sim", node_offset=first_home)
         self.end = end
         self.timeline = timeline
         self.on_request: Callable[[str, bytes], None] | None = None
@@ -184,17 +180,90 @@ class ClientShell:
         self._schedule()
 
 
-class SimClient(BlockingOperations):
-    """The blocking client of a simulated cluster. Each call advances virtual time until its reply arrives.
+class BlockingShell:
+    """The simulated transport of a blocking client. Each call advances virtual time until its reply arrives.
 
-    Use :meth:`kvbus.sim.world.World.client` to create one.
+    Args:
+        shell: The simulated connections.
+        pass_time: Advances virtual time until the given predicate is true.
+        guard: The lock of the simulator, if several threads share it. ``pass_time`` must take that lock itself.
+    """
+
+    def __init__(
+        self,
+        shell: ClientShell,
+        pass_time: Callable[[Callable[[], bool]], object],
+        guard: AbstractContextManager[object] | None = None,
+    ) -> None:
+        self.machine, self.rng = shell.machine, Random(shell.end)
+        self._shell = shell
+        self._pass_time = pass_time
+        self._closed = False
+        self._guard = guard or nullcontext()
+
+    def now(self) -> float:
+        """Return the virtual time, in seconds."""
+        return self._shell.timeline.now
+
+    def sleep(self, seconds: float) -> None:
+        """Advance the virtual time."""
+        timeline = self._shell.timeline
+        end = timeline.now + seconds
+        with self._guard:
+            timeline.at(end, lambda: None)
+        self._pass_time(lambda: timeline.now >= end)
+
+    def run(self, operations: Sequence[Operation]) -> None:
+        """Submit the operations, and advance the virtual time until all of them have an outcome."""
+        if self._closed:
+            raise RuntimeError("the client is closed; open a new one")
+        with self._guard:
+            for operation in operations:
+                self._shell.submit(operation)
+        self._pass_time(lambda: all(operation.outcome is not None for operation in operations))
+
+    def start_probe(self, params: RequestParams, key: str, pause_seconds: float) -> Callable[[], bool]:
+        """Read ``key`` in the background until a node responds, as the thread of a real cache backend does.
+
+        Return a function that reports whether the probe is still running.
+        """
+        timeline, is_running = self._shell.timeline, True
+
+        def poll(read: Operation | None) -> None:
+            nonlocal is_running
+            if not self._closed and (read is None or isinstance(read.outcome, Unreachable | RequestTimeout)):
+                self._shell.submit(read := Operation("get", params, key.encode()))
+            if is_running := read is not None and read.outcome is None:
+                timeline.at(timeline.now + pause_seconds, partial(poll, read))
+
+        def check() -> bool:
+            # A caller that retries without a pause would otherwise stop the clock.
+            if is_running:
+                self.sleep(_SKIPPED_CALL_SECONDS)
+            return is_running
+
+        with self._guard:
+            poll(None)
+        return check
+
+    def close(self) -> None:
+        """Close every connection."""
+        if not self._closed:
+            self._closed = True
+            with self._guard:
+                self._shell.close()
+
+
+class SimClient(BlockingOperations):
+    """A blocking client on a given shell, for the simulator's own scenarios. It has no locks and no watches.
+
+    Use :meth:`kvbus.sim.world.World.client` to create one. The tests of applications get a :class:`kvbus.Client`.
 
     Args:
         shell: The simulated transport.
         pass_time: Advances virtual time until the given predicate is true.
         keyspace: The default keyspace.
         deadline_ms: The default timeout of a request, in milliseconds.
-        guard: The lock of the simulator, if several threads share it. ``pass_time`` must take that lock itself.
     """
 
     def __init__(
@@ -204,84 +273,19 @@ class SimClient(BlockingOperations):
         *,
         keyspace: str = DEFAULT_KEYSPACE,
         deadline_ms: int = 5000,
-        guard: AbstractContextManager[object] | None = None,
     ) -> None:
-        super().__init__(
-            RequestParams(keyspace, deadline_ms, NO_OPTIONS),
-            lambda: shell.timeline.now,
-            self._sleep,
-            Random(shell.end).random,
-            retry_writes=shell.retry_writes,
-        )
-        self._shell = shell
-        self._pass_time = pass_time
-        self._closed = False
-        self._guard = guard or nullcontext()
+        blocking = self._simulation = self._blocking = BlockingShell(shell, pass_time)
+        defaults, retry_writes = RequestParams(keyspace, deadline_ms, NO_OPTIONS), shell.settings.retry_writes
+        super().__init__(defaults, blocking.now, blocking.sleep, blocking.rng.random, retry_writes=retry_writes)
 
     def close(self) -> None:
         """Close every connection; the client cannot be used afterwards."""
-        if not self._closed:
-            self._closed = True
-            with self._guard:
-                self._shell.close()
+        self._blocking.close()
 
     @property
     def degraded_writes(self) -> int:
         """The number of this client's writes that were acknowledged by fewer replicas than the keyspace's W."""
-        return self._shell.machine.degraded_writes
-
-    def watch(self, *arguments: object, **options: object) -> NoReturn:
-        """Raise :class:`kvbus.errors.ConfigError`, because the test would block while it waits for a change."""
-        raise ConfigError("a simulated Client has no watches; use AsyncClient, or run pytest with --kvbus-mode real")
-
-    def lock(self, *arguments: object, **options: object) -> NoReturn:
-        """Raise :class:`kvbus.errors.ConfigError`, because a lock needs a thread to renew it."""
-        raise ConfigError("a simulated Client has no locks; use AsyncClient, or run pytest with --kvbus-mode real")
-
-    def semaphore(self, *arguments: object, **options: object) -> NoReturn:
-        """Raise :class:`kvbus.errors.ConfigError`, because a permit is a lock."""
-        self.lock()
-
-    def start_probe(self, key: str, pause_seconds: float) -> Callable[[], bool]:
-        """Read ``key`` in the background until a node responds, as the thread of a real cache backend does.
-
-        Args:
-            key: The key to read.
-            pause_seconds: The time between two attempts.
-
-        Returns:
-            A function that reports whether the probe is still running.
-        """
-        timeline, is_running = self._shell.timeline, True
-
-        def poll(read: Operation | None) -> None:
-            nonlocal is_running
-            if not self._closed and (read is None or isinstance(read.outcome, Unreachable | RequestTimeout)):
-                self._shell.submit(read := Operation("get", self._defaults, key.encode()))
-            if is_running := read is not None and read.outcome is None:
-                timeline.at(timeline.now + pause_seconds, partial(poll, read))
-
-        def check() -> bool:
-            # A caller that retries without a pause would otherwise stop the clock.
-            if is_running:
-                self._sleep(_SKIPPED_CALL_SECONDS)
-            return is_running
-
-        with self._guard:
-            poll(None)
-        return check
-
-    def _sleep(self, seconds: float) -> None:
-        timeline = self._shell.timeline
-        end = timeline.now + seconds
-        with self._guard:
-            timeline.at(end, lambda: None)
-        self._pass_time(lambda: timeline.now >= end)
+        return self._blocking.machine.degraded_writes
 
     def _run(self, operations: Sequence[Operation]) -> None:
-        if self._closed:
-            raise RuntimeError("the client is closed; open a new one")
-        with self._guard:
-            for operation in operations:
-                self._shell.submit(operation)
-        self._pass_time(lambda: all(operation.outcome is not None for operation in operations))
+        self._blocking.run(operations)

@@ -12,6 +12,7 @@ from random import Random
 from typing import cast
 
 from kvbus.client.machine.state_machine import Routing
+from kvbus.client.settings import ClientSettings
 from kvbus.config.data_centres import Sites, least_populated_dc
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
@@ -572,11 +573,16 @@ class World:
         Returns:
             The client's transport, which accepts operations without waiting for their replies.
         """
+        return self.attach_client(
+            nodes, ClientSettings(routing=routing, packing=packing, retry_writes=retry_writes), beside
+        )
+
+    def attach_client(self, nodes: Sequence[str], settings: ClientSettings, beside: str | None) -> ClientShell:
+        """Like :meth:`open_shell`, with all the settings of a client."""
         end = _FIRST_CLIENT + len(self._clients)
         shell = ClientShell(
-            end, [address_of(name) for name in nodes or self.names], self.timeline, self.network, self,
-            routing=routing, beside=None if beside is None else self.topology.index[beside],
-            first_home=self.rng.getrandbits(16), packing=packing, retry_writes=retry_writes,
+            end, [address_of(name) for name in nodes or self.names], self.timeline, self.network, self, settings,
+            beside=None if beside is None else self.topology.index[beside], first_home=self.rng.getrandbits(16),
         )  # fmt: skip
         self._clients[end] = shell
         return shell

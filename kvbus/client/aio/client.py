@@ -61,11 +61,12 @@ from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import Routing
 from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
+from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
-from kvbus.client.transport.simulation import Simulation, Transport, simulated_urls
+from kvbus.client.transport.simulation import Simulation, Transport, resolve_url, simulated_target
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import parse_addresses, parse_url, split_options
+from kvbus.client.url import parse_addresses
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
 
@@ -104,22 +105,17 @@ class AsyncClient(DefaultOptions):
         key: str | Path | None = None,
         retry_writes: bool = False,
     ) -> None:
+        settings = self._client_settings = ClientSettings.from_arguments(locals())
         self._defaults = default_params(keyspace, deadline_ms)
         self._caller = Caller(
             BatchOperation, self._defaults, UnreadErrors(), WaitQueues(), monotonic, random, retry_writes=retry_writes
         )
-        self._make_machine = partial(
-            new_machine,
-            parse_addresses(addresses),
-            os.urandom if retry_writes else None,
-            routing=routing,
-            packing=packing,
-            expected=expected,
-            frame_keys=self._frame_keys,
-        )
-        self._key = key
+        addresses = parse_addresses(addresses)
+        self._make_machine = partial(new_machine, addresses, settings, os.urandom, frame_keys=self._frame_keys)
         self._closed = False
         self._connect()
+        if (target := simulated_target(addresses)) is not None:
+            self._simulate(target.connect(settings))
 
     @classmethod
     def from_url(
@@ -134,22 +130,15 @@ class AsyncClient(DefaultOptions):
         retry_writes: bool = False,
     ) -> Self:
         """Open a client from a cluster URL. See :meth:`Client.from_url`."""
-        location, overrides = split_options(url)
-        # A subclass with its own constructor may not know ``retry_writes``, so pass it only if it is set.
-        options: dict[str, Any] = {"deadline_ms": deadline_ms, "routing": routing}
-        options |= ({"retry_writes": True} if retry_writes else {}) | overrides
-        if (target := simulated_urls.get(location)) is not None:
-            # A client opens no socket before its first operation, so this address is never used.
-            client = cls("inproc://simulated", keyspace=target.keyspace, key="", **options)
-            client._simulate(target.connect(options["routing"], packing, client._caller.retry_writes))
-            return client
-        addresses, keyspace = parse_url(url)
-        return cls(addresses, keyspace=keyspace, packing=packing, expected=expected, key=key, **options)
+        addresses, settings = resolve_url(url, locals())
+        return cls(addresses, **settings.arguments())
 
     def _connect(self) -> None:
         self._process = os.getpid()
         self._machine = self._make_machine(client_name=new_client_name(), node_offset=getrandbits(16))
-        self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
+        self._sockets = SocketPool(
+            self._machine, self._register, self._unregister, Credentials(self._client_settings.key)
+        )
         self._transport: Transport = self._sockets
         self._simulation: Simulation | None = None
         self._call_order = CallOrder(self._machine, monotonic)

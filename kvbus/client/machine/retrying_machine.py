@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
+from functools import partial
 from math import inf
 from typing import Any
 
 from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, TEMPORARY
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
-from kvbus.client.machine.batching import Frame
+from kvbus.client.machine.batching import FRAME_KEYS, Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
 from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat
 from kvbus.client.machine.routing import ANY_NODE
@@ -23,6 +24,7 @@ from kvbus.client.machine.shared_writes import grouped, transaction_of
 from kvbus.client.machine.state_machine import ClientMachine, Send, with_gets
 from kvbus.client.machine.timeouts import closed_in_flight, is_past_halfway
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, plain_outcome
+from kvbus.client.settings import ClientSettings
 from kvbus.errors import ClientError, RequestTimeout
 from kvbus.rejections import rejected_field
 
@@ -217,8 +219,23 @@ class RetryingMachine(ClientMachine):
         return call if call is not None and call.hedge is hedge else None
 
 
-def new_machine(addresses: Sequence[str], new_id: Callable[[int], bytes] | None, **settings: Any) -> ClientMachine:
-    """Return a client's state machine. It retries writes if ``new_id`` is given, which returns random bytes."""
-    if new_id is None:
-        return ClientMachine(addresses, **settings)
-    return RetryingMachine(addresses, random_bytes=new_id, **settings)
+def new_machine(
+    addresses: Sequence[str],
+    settings: ClientSettings,
+    random_bytes: Callable[[int], bytes],
+    *,
+    client_name: str,
+    node_offset: int,
+    frame_keys: int = FRAME_KEYS,
+) -> ClientMachine:
+    """Return the state machine of a real or a simulated client. ``random_bytes`` generates the ids of writes."""
+    machine = partial(RetryingMachine, random_bytes=random_bytes) if settings.retry_writes else ClientMachine
+    return machine(
+        addresses,
+        routing=settings.routing,
+        packing=settings.packing,
+        expected=settings.expected,
+        client_name=client_name,
+        node_offset=node_offset,
+        frame_keys=frame_keys,
+    )

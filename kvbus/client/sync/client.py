@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import getrandbits, random
 from time import monotonic, sleep
-from typing import Any, Self, cast
+from typing import Self
 
 from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
@@ -19,6 +19,7 @@ from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import Routing
 from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
+from kvbus.client.settings import ClientSettings
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.client.sync.read_poller import POLLIN, SelectPoller, open_poller
@@ -26,9 +27,9 @@ from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
-from kvbus.client.transport.simulation import simulated_urls
+from kvbus.client.transport.simulation import resolve_url, simulated_target
 from kvbus.client.transport.sockets import SocketPool
-from kvbus.client.url import parse_addresses, parse_url, split_options
+from kvbus.client.url import parse_addresses
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import WRITES
 
@@ -79,10 +80,17 @@ class Client(BlockingOperations):
         key: str | Path | None = None,
         retry_writes: bool = False,
     ) -> None:
-        super().__init__(default_params(keyspace, deadline_ms), monotonic, sleep, random, retry_writes=retry_writes)
-        self._addresses, self._packing, self._expected = parse_addresses(addresses), packing, expected
-        self._routing: Routing = routing
-        self._key = key
+        settings = self._client_settings = ClientSettings.from_arguments(locals())
+        defaults, self._addresses = default_params(keyspace, deadline_ms), parse_addresses(addresses)
+        target = simulated_target(self._addresses)
+        simulation = self._simulation = None if target is None else target.connect_blocking(settings)
+        if simulation is not None:
+            super().__init__(
+                defaults, simulation.now, simulation.sleep, simulation.rng.random, retry_writes=retry_writes
+            )
+            self._machine = simulation.machine
+            return
+        super().__init__(defaults, monotonic, sleep, random, retry_writes=retry_writes)
         self._closed = False
         # A forked child needs its own poller, so the pollers are keyed by process id. If another thread holds a
         # poller's lock during a fork, the child's copy of that lock is never released.
@@ -123,15 +131,8 @@ class Client(BlockingOperations):
         Raises:
             ConfigError: The URL is malformed, or the credentials file cannot be used.
         """
-        location, overrides = split_options(url)
-        # A subclass with its own constructor may not know ``retry_writes``, so pass it only if it is set.
-        options: dict[str, Any] = {"deadline_ms": deadline_ms, "routing": routing}
-        options |= ({"retry_writes": True} if retry_writes else {}) | overrides
-        if location in simulated_urls:
-            del options["routing"]
-            return cast("Self", simulated_urls[location].open_blocking(**options))
-        addresses, keyspace = parse_url(url)
-        return cls(addresses, keyspace=keyspace, packing=packing, expected=expected, key=key, **options)
+        addresses, settings = resolve_url(url, locals())
+        return cls(addresses, **settings.arguments())
 
     def watch(
         self,
@@ -173,6 +174,7 @@ class Client(BlockingOperations):
                 if change.key is not None:
                     print(change.key, change.values)
         """
+        self._require_real_cluster("watches")
         watch = Watch(
             self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s, waits_for_cluster=wait_for_cluster
         )
@@ -196,10 +198,14 @@ class Client(BlockingOperations):
         Returns:
             The lock, which is not acquired yet.
         """
+        self._require_real_cluster("locks")
         return Lock(self._caller, lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace), self._perform)
 
     def close(self) -> None:
         """Stop all watches and close all connections. The client cannot be used afterwards."""
+        if self._simulation is not None:
+            self._simulation.close()
+            return
         self._closed = True
         if os.getpid() != self._process:
             return
@@ -231,19 +237,19 @@ class Client(BlockingOperations):
     def _connect(self) -> None:
         self._machine = new_machine(
             self._addresses,
-            os.urandom if self._caller.retry_writes else None,
-            routing=self._routing,
-            packing=self._packing,
+            self._client_settings,
+            os.urandom,
             client_name=new_client_name(),
             node_offset=getrandbits(16),
-            expected=self._expected,
         )
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = self._open_poller()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
         self._sweep_at = self._poll_timeout_seconds = 0.0
         self._opened: list[DealerConnection] = []
-        self._sockets = SocketPool(self._machine, self._register, self._unregister, Credentials(self._key))
+        self._sockets = SocketPool(
+            self._machine, self._register, self._unregister, Credentials(self._client_settings.key)
+        )
         # Set these last, because a signal handler may raise during the statements above.
         self._process, self._is_changing = os.getpid(), False
 
@@ -277,6 +283,9 @@ class Client(BlockingOperations):
 
     def _run(self, operations: Sequence[Operation], call: Call | None = None, new_watch: Watch | None = None) -> None:
         """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
+        if self._simulation is not None:
+            self._simulation.run(operations)
+            return
         process = os.getpid()
         shared_poller = self._pollers.get(process) or self._pollers.setdefault(process, SharedPoller())
         if shared_poller.is_nested:
@@ -331,17 +340,7 @@ class Client(BlockingOperations):
 
     def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
         """Run the operations on a temporary client with separate connections."""
-        keyspace, deadline_ms, *_ = self._defaults
-        with Client(
-            self._addresses,
-            keyspace=keyspace,
-            deadline_ms=deadline_ms,
-            routing=self._routing,
-            packing=self._packing,
-            expected=self._expected,
-            key=self._key,
-            retry_writes=self._caller.retry_writes,
-        ) as other:
+        with Client(self._addresses, **self._client_settings.arguments()) as other:
             other._run(operations)
 
     def _poll_once(self, shared_poller: SharedPoller) -> None:

@@ -38,7 +38,8 @@ from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutRep
 from kvbus.client.sync.collection import Collection
 from kvbus.client.sync.lock import Lock, Semaphore
 from kvbus.client.sync.modify_locks import ModifyLocks
-from kvbus.errors import ClientError
+from kvbus.client.transport.simulation import BlockingSimulation
+from kvbus.errors import ClientError, ConfigError
 
 T = TypeVar("T")
 
@@ -49,6 +50,8 @@ class BlockingOperations(DefaultOptions, ABC):
     An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
     applied.
     """
+
+    _simulation: BlockingSimulation | None = None
 
     def __init__(
         self,
@@ -652,6 +655,7 @@ class BlockingOperations(DefaultOptions, ABC):
         Returns:
             The semaphore, which holds no permit yet.
         """
+        self._require_real_cluster("locks")
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return Semaphore(self._caller, with_permits(settings, size), self._perform)
 
@@ -868,6 +872,13 @@ class BlockingOperations(DefaultOptions, ABC):
     def _pages(self, scan: Scan) -> Generator[ScanEntry]:
         while not scan.finished:
             yield from self._next_page(scan)
+
+    def _require_real_cluster(self, feature: str) -> None:
+        """Refuse a lock, which needs a thread to renew it, or a watch, which would block the test."""
+        if self._simulation is not None:
+            raise ConfigError(
+                f"a simulated Client has no {feature}; use AsyncClient, or run pytest with --kvbus-mode real"
+            )
 
     def _perform(self, procedure: Procedure[T], result: object = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from kvbus.client.machine.state_machine import ClientMachine, Routing
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import RequestParams
+from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.connection import DealerConnection
+from kvbus.client.url import parse_url, split_options
+
+_SCHEME = "inproc://"
+"""A client's constructor gets the URL of a simulated cluster as an address that starts with this scheme."""
 
 
 class Transport(Protocol):
@@ -36,18 +43,46 @@ class Simulation(NamedTuple):
     claim_loop: Callable[[], None]
 
 
-class SimulatedUrl(NamedTuple):
-    """The target of a simulated cluster's URL.
+class BlockingSimulation(Protocol):
+    """The replacements for the sockets, the clock and the randomness of a ``Client``. ``BlockingShell`` has details."""
 
-    Attributes:
-        open_blocking: Opens a blocking client with the given ``deadline_ms`` and ``retry_writes``.
-        connect: Connects an asyncio client with the given ``routing``, ``packing`` and ``retry_writes``.
-    """
+    machine: ClientMachine
+    rng: Random
+
+    def now(self) -> float: ...
+
+    def sleep(self, seconds: float) -> None: ...
+
+    def run(self, operations: Sequence[Operation]) -> None: ...
+
+    def start_probe(self, params: RequestParams, key: str, pause_seconds: float) -> Callable[[], bool]: ...
+
+    def close(self) -> None: ...
+
+
+class SimulatedUrl(NamedTuple):
+    """The target of a simulated cluster's URL, with the functions that connect an asyncio and a blocking client."""
 
     keyspace: str
-    open_blocking: Callable[..., object]
-    connect: Callable[[Routing, bool, bool], Simulation]
+    connect: Callable[[ClientSettings], Simulation]
+    connect_blocking: Callable[[ClientSettings], BlockingSimulation]
 
 
 simulated_urls: dict[str, SimulatedUrl] = {}
 """The URLs of the running simulated clusters."""
+
+
+def simulated_target(addresses: Sequence[str]) -> SimulatedUrl | None:
+    """Return the simulated cluster that a client's addresses name, or None if they are real."""
+    return simulated_urls.get(addresses[0].removeprefix(_SCHEME))
+
+
+def resolve_url(url: str, arguments: Mapping[str, Any]) -> tuple[tuple[str, ...], ClientSettings]:
+    """Return the addresses and the settings for ``from_url``. The URL's options override its other ``arguments``."""
+    location, overrides = split_options(url)
+    if (target := simulated_urls.get(location)) is not None:
+        addresses: tuple[str, ...] = (_SCHEME + location,)
+        overrides |= {"keyspace": target.keyspace, "key": ""}
+    else:
+        addresses, overrides["keyspace"] = parse_url(url)
+    return addresses, ClientSettings.from_arguments({**arguments, **overrides})

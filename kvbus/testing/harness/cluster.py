@@ -18,6 +18,7 @@ from typing import NamedTuple, Self, cast
 from kvbus.client.aio.client import AsyncClient
 from kvbus.client.sync.client import Client
 from kvbus.client.sync.operations import BlockingOperations
+from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.config.data_centres import expand_dc_names
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.faults.link_rules import PARTITION, Rule
@@ -97,7 +98,7 @@ class Cluster(ABC):
         self.recorder = Recorder()
         self._link_faults: dict[Fault, LinkFault] = {}
         self._flaps: list[Fault] = []
-        self._opened: list[BlockingOperations | Gateway] = []
+        self._opened: list[BlockingOperations | BlockingSimulation | Gateway] = []
         self._recorded = 0
         self._fault_rng = Random(0)
 

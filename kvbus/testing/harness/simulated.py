@@ -9,10 +9,10 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import NoReturn, cast
+from typing import NoReturn
 
 from kvbus.client import Client
-from kvbus.client.machine.state_machine import Routing
+from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.simulation import SimulatedUrl, Simulation, simulated_urls
 from kvbus.client.url import SIMULATION
 from kvbus.config.data_centres import Sites
@@ -21,7 +21,7 @@ from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.quorum import mask_of
 from kvbus.errors import ConfigError
-from kvbus.sim.client import ClientShell, SimClient
+from kvbus.sim.client import BlockingShell, ClientShell
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
@@ -105,24 +105,13 @@ class SimulatedCluster(Cluster):
             self._check(name)
         url = f"kvbus://{name or ','.join(self.names)}/{keyspace}{self._url_query}"
         simulated_urls[url] = SimulatedUrl(
-            keyspace,
-            partial(self._open_client, name, keyspace),
-            partial(self._connect, name),
+            keyspace, partial(self._connect, name), partial(self._connect_blocking, name)
         )
         return url
 
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
-        if name is not None:
-            self._check(name)
-        return self._open_client(name, keyspace, deadline_ms)
-
-    def _open_client(self, name: str | None, keyspace: str, deadline_ms: int, retry_writes: bool = False) -> Client:
-        shell = self._open_shell(name, "topology", packing=True, retry_writes=retry_writes)
-        pass_time = partial(self.virtual_time.run, inf)
-        client = SimClient(shell, pass_time, keyspace=keyspace, deadline_ms=deadline_ms, guard=self._lock)
-        self._opened.append(client)
-        return cast("Client", client)
+        return Client.from_url(self.url(name, keyspace=keyspace), deadline_ms=deadline_ms)
 
     def lose_next_reply(self) -> None:
         """Lose the reply to the next write that succeeds. See :meth:`Cluster.lose_next_reply`."""
@@ -184,19 +173,24 @@ class SimulatedCluster(Cluster):
         for url in [url for url in simulated_urls if url.endswith(self._url_query)]:
             del simulated_urls[url]
 
-    def _connect(self, name: str | None, routing: Routing, packing: bool, retry_writes: bool) -> Simulation:
-        shell = self._open_shell(name, routing, packing=packing, retry_writes=retry_writes)
+    def _connect(self, name: str | None, settings: ClientSettings) -> Simulation:
+        shell = self._open_shell(name, settings)
         rng = Random(self.world.rng.getrandbits(64))
         return Simulation(
             _ShellTransport(shell, self.virtual_time), self.now, rng, self.virtual_time.claim_running_loop
         )
 
-    def _open_shell(self, name: str | None, routing: Routing, *, packing: bool, retry_writes: bool) -> ClientShell:
-        nodes = [name] if name else self.names
+    def _connect_blocking(self, name: str | None, settings: ClientSettings) -> BlockingShell:
+        blocking = BlockingShell(self._open_shell(name, settings), partial(self.virtual_time.run, inf), self._lock)
+        self._opened.append(blocking)
+        return blocking
+
+    def _open_shell(self, name: str | None, settings: ClientSettings) -> ClientShell:
         with self._lock:
-            shell = self.world.open_shell(
-                *nodes, routing="direct" if name else routing, beside=name, packing=packing, retry_writes=retry_writes
-            )
+            if name is None:
+                shell = self.world.attach_client(self.names, settings, None)
+            else:
+                shell = self.world.attach_client([name], replace(settings, routing="direct"), name)
         client = f"client {next(self._client_numbers)}{f' at {name}' if name else ''}"
         self.journal.watch(shell.machine, client)
         shell.on_request = partial(self._traffic.on_request, client)

@@ -112,7 +112,7 @@ def test_get_raises_the_exception_of_the_task_that_has_failed_the_chord(app, mon
 def test_the_cost_of_a_task_does_not_grow_with_its_chord(app):
     def bytes_received(size):
         header, sizes = Header(app, size).start(), []
-        app.backend._client._shell.loses_reply = lambda body: sizes.append(len(body))
+        app.backend._client._simulation._shell.loses_reply = lambda body: sizes.append(len(body))
         header.finish(0)
         return sum(sizes)
 

@@ -143,7 +143,7 @@ def test_writes_leave_a_paused_leader_before_an_election_can_end():
     key = next(key for key in KEYS if world.leader(key) != home)
     other = next(each for each in KEYS if each != key and world.leader(each) == world.leader(key))
     world.pause(world.leader(key))
-    client._shell.submit(requests.put(Operation, default_params("default", 5000), key, b"v", None, {}))
+    client._simulation._shell.submit(requests.put(Operation, default_params("default", 5000), key, b"v", None, {}))
     world.timeline.run(0.6)
     world.requests.clear()
     with suppress(ClientError):

@@ -1,0 +1,38 @@
+"""The options of a client, which both clients pass to their real or simulated transport."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Any
+
+from kvbus.client.api.member_id import ANY_MEMBER, Expected
+from kvbus.client.machine.state_machine import Routing
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
+
+_ALWAYS_PASSED = ("keyspace", "deadline_ms", "routing", "packing", "expected", "key")
+"""The constructor of a subclass must accept these arguments. It may be older than the other options."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientSettings:
+    """The keyword arguments of :class:`kvbus.Client`, which documents them."""
+
+    keyspace: str = DEFAULT_KEYSPACE
+    deadline_ms: int = 5000
+    routing: Routing = "topology"
+    packing: bool = True
+    expected: Expected = field(default_factory=lambda: ANY_MEMBER)
+    key: str | Path | None = field(default=None, repr=False)
+    retry_writes: bool = False
+
+    @classmethod
+    def from_arguments(cls, arguments: Mapping[str, Any]) -> ClientSettings:
+        """Take each option from the local variables of a public signature. One that lacks an option fails."""
+        return cls(**{each.name: arguments[each.name] for each in fields(cls)})
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the keyword arguments that open a client with these settings."""
+        defaults = vars(ClientSettings())
+        return {name: each for name, each in vars(self).items() if name in _ALWAYS_PASSED or each != defaults[name]}
