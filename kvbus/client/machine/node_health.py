@@ -24,6 +24,7 @@ from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
 from kvbus.core.health.probation import culprits
 from kvbus.core.health.round_trips import RoundTrips
+from kvbus.core.health.signals import LAG_SECONDS
 from kvbus.core.operations import AWAIT_LINKS
 from kvbus.wire.cbor import dumps
 
@@ -36,6 +37,8 @@ _PINGS_PER_SECOND = 4
 """The average rate of the pings that measure round trips, which does not grow with the cluster."""
 _QUIET_SECONDS = 2.0
 """A node is quiet if it has sent nothing for this long, so that the speed of its link is unknown."""
+_VERDICT_SECONDS = 3.0
+"""A client without requests follows a late ping for at most this long, which suffices to find the link slow."""
 _CONFIRMATION_SECONDS = 0.25
 _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
@@ -52,6 +55,7 @@ class NodeHealth:
         dcs: The data centre of each address.
         round_trips: The time that the nodes have taken to reply to a hello or a ping.
         is_measuring: Whether :meth:`measure_lags` has work even if no request is late.
+        awaits_verdict: Whether :meth:`measure_lags` must be called even if the client has no requests.
         quiet_at: The time of the next :meth:`ping_quiet_nodes`.
         isolated: The isolated nodes.
         due_at: :meth:`due_requests` returns nothing before this time.
@@ -63,7 +67,7 @@ class NodeHealth:
         self._links, self._names, self._is_direct = links, names, is_direct
         self.dcs: Mapping[str, str] = {}
         self.round_trips = RoundTrips[str](self._dc_of)
-        self.is_measuring = self._are_pings_due = False
+        self.is_measuring = self.awaits_verdict = self._are_pings_due = False
         self._ping_at, self.quiet_at = -inf, inf
         # The nodes that are to blame for the links that are lost at present.
         self._failing: list[str] = []
@@ -107,11 +111,11 @@ class NodeHealth:
         quiet = [address for address, node in choices.items() if now >= node.heard_at + _QUIET_SECONDS]
         if len(quiet) == len(choices):
             # The client has been idle. One that sends requests so rarely would pay a round of pings for each of them.
-            self.quiet_at = now + _QUIET_SECONDS
+            self.quiet_at = now + LAG_SECONDS
             return []
         for address in quiet:
             choices.pop(address).pinged_at = now
-            self.is_measuring = True
+            self.is_measuring = self.awaits_verdict = True
         heard_at = min(node.heard_at for node in choices.values())
         self.quiet_at = max(heard_at + _QUIET_SECONDS, now + len(quiet) / _PINGS_PER_SECOND)
         return [(address, _LAG_BODY) for address in quiet]
@@ -130,9 +134,13 @@ class NodeHealth:
                     self.update()
         has_lagging_node = any(node.lags_since < inf for node in nodes.values())
         self.is_measuring = has_lagging_node or any(node.pinged_at < inf for node in nodes.values())
+        doubted_since = [min(node.lags_since, node.pinged_at) for node in nodes.values() if not node.is_slow]
+        self.awaits_verdict = any(now - _VERDICT_SECONDS < each < inf for each in doubted_since)
         if now >= self._ping_at and (has_late_request or has_lagging_node):
             self._ping_at = now + len(nodes) / _PINGS_PER_SECOND
             self.due_at, self.is_due, self._are_pings_due = now, True, True
+        if self._are_pings_due:
+            self.is_measuring = self.awaits_verdict = True
 
     def on_lag_reply(self, address: str, now: float) -> None:
         """Process the reply to a ping that measures the round trip."""

@@ -238,7 +238,7 @@ class ClientMachine:
 
     @property
     def busy(self) -> bool:
-        """Whether any operation or watch is pending, in which case ``sweep`` must be called."""
+        """Whether any operation, watch or measurement is pending, in which case ``sweep`` must be called."""
         return bool(
             self._in_flight
             or self._direct_gets.attempt
@@ -247,6 +247,7 @@ class ClientMachine:
             or self._submitted
             or self._key_orders.renewals
             or self.watches.running
+            or self._health.awaits_verdict
         )
 
     @property
@@ -599,6 +600,8 @@ class ClientMachine:
             self.watches.check_due(now)
         if (attempt := self._direct_gets.attempt) is not None and now >= attempt.late_at:
             self._direct_gets.fall_back(now)
+            # The late reply will make the node seem responsive, so only a ping can show that its link is slow.
+            self._health.measure_lags(now, has_late_request=True)
         late = now - MARGIN_SECONDS
         for request_id in [number for number, request in self._in_flight.items() if request.deadline < late]:
             request = self._close(request_id)
