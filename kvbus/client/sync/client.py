@@ -304,9 +304,11 @@ class Client(BlockingOperations):
                     return
             while not call.is_complete():
                 if shared_poller.try_lead(call):
-                    self._poll_once(shared_poller)
-                else:
-                    call.wait()
+                    self._serve(shared_poller, call, self._poller.poll(self._poll_timeout_seconds * 1000))
+                    shared_poller.polls += 1
+                elif not shared_poller.follow(call):
+                    # The interrupted leader is still inside the poller. Reading a socket without need is harmless.
+                    self._serve(shared_poller, call, [(descriptor, POLLIN) for descriptor in [*self._handlers]])
             call.has_returned = True
             shared_poller.returning.discard(call)
             if shared_poller.has_unsent:
@@ -343,9 +345,11 @@ class Client(BlockingOperations):
         with Client(self._addresses, **self._client_settings.arguments()) as other:
             other._run(operations)
 
-    def _poll_once(self, shared_poller: SharedPoller) -> None:
-        """Wait for network events, process them and send any requests that became ready."""
-        ready = self._poller.poll(self._poll_timeout_seconds * 1000)
+    def _serve(self, shared_poller: SharedPoller, call: Call, ready: Sequence[tuple[int, int]]) -> None:
+        """Process the network events on the ready descriptors, and send any requests that became ready."""
+        if shared_poller.lock.locked() and shared_poller.is_lock_stuck():
+            self._serve_without_lock(call)
+            return
         with shared_poller.lock:
             self._begin_change(shared_poller)
             if not self._closed:
@@ -353,6 +357,19 @@ class Client(BlockingOperations):
             self._end_change(shared_poller)
         if shared_poller.has_unsent:
             self._send_for_others(shared_poller)
+
+    def _serve_without_lock(self, call: Call) -> None:
+        """Complete a call although a signal handler has interrupted an update of the client's state.
+
+        Operations that were not submitted use separate connections. The others can only wait for their deadline.
+        """
+        if call.operations and call.withdraw():
+            self._run_on_new_client(call.operations)
+        now = monotonic()
+        for operation in call.unsettled():
+            operation.deadline = operation.deadline or now + operation.params.deadline_ms / 1000
+            if now >= operation.deadline:
+                operation.settle(unknown_outcome("a signal handler has blocked the client", "interrupted"))
 
     def _send_for_others(self, shared_poller: SharedPoller) -> None:
         """Send the operations that other threads have left queued, unless yet another thread is going to."""

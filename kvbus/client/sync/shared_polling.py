@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from queue import Empty, SimpleQueue
-from threading import Lock, get_ident
+from threading import Lock, get_ident, main_thread
 
 from kvbus.client.api.operation import Operation
 
-_RECHECK_SECONDS = 1.0
+_STALLED_LEADER_SECONDS, _STUCK_LOCK_SECONDS = 0.25, 1.0
+"""A signal handler is presumably running if the leader does not poll, or if the lock stays taken, for this long."""
+_STAND_IN_SECONDS = 0.005
+"""The interval at which the other threads read the sockets during that time."""
 
 
 class Call:
@@ -50,14 +52,23 @@ class Call:
         self._notified = True
         return True
 
+    def withdraw(self) -> bool:
+        """Keep other threads from submitting the operations, and return whether none has done so yet."""
+        self.has_ended = True
+        self.has_ended = not self.is_submitted
+        return self.has_ended
+
     def wake(self) -> None:
         """Wake the calling thread, so that it checks its state again."""
         self._wakeups.put(None)
 
-    def wait(self) -> None:
-        """Wait for a wake-up. The wait times out, because a signal may interrupt the thread that should send it."""
-        with suppress(Empty):
-            self._wakeups.get(timeout=_RECHECK_SECONDS)
+    def wait(self, seconds: float) -> bool:
+        """Wait for a wake-up, and return whether it has come."""
+        try:
+            self._wakeups.get(timeout=seconds)
+        except Empty:
+            return False
+        return True
 
 
 class ConditionCall(Call):
@@ -86,9 +97,13 @@ class SharedPoller:
     returning, and the last of those sends them all. It does not queue for the lock either, which would cost two more
     context switches. The leader's next poll sends the operations at the latest.
 
+    A signal handler interrupts the main thread at any point, and may then wait for other threads. They must therefore
+    never depend on the main thread for long, neither as the leader nor as the holder of the lock.
+
     Attributes:
         returning: The complete calls whose threads have been woken, but have not run yet.
         has_unsent: Whether a thread has left its operations queued.
+        polls: The number of polls that a leader has completed.
     """
 
     def __init__(self) -> None:
@@ -98,6 +113,10 @@ class SharedPoller:
         self._leader: Call | None = None
         self.returning: set[Call] = set()
         self.has_unsent = False
+        self.polls = 0
+        # The value of ``polls`` at which the leader was last found stalled.
+        self._stalled_at = -1
+        self._is_stuck = False
 
     @property
     def is_nested(self) -> bool:
@@ -131,7 +150,7 @@ class SharedPoller:
 
     def submit_new_calls(self, submit: Callable[[Operation], object]) -> None:
         """Submit the operations of all new calls, in the order of the calls. The caller must hold the lock."""
-        self.has_unsent = False
+        self.has_unsent = self._is_stuck = False
         for call in list(self._calls.values()):
             if not (call.is_submitted or call.has_ended):
                 call.is_submitted = True
@@ -146,6 +165,28 @@ class SharedPoller:
                 if self._leader is leader:
                     self._leader = call
         return self._leader is call
+
+    def follow(self, call: Call) -> bool:
+        """Wait for a wake-up. Return False if the leader is stalled, so that this thread must read the sockets."""
+        polls = self.polls
+        if (
+            call.wait(_STAND_IN_SECONDS if polls == self._stalled_at else _STALLED_LEADER_SECONDS)
+            or polls != self.polls
+        ):
+            return True
+        self._stalled_at = polls
+        return False
+
+    def is_lock_stuck(self) -> bool:
+        """Wait until the lock is free. Return True if a signal handler seems to have interrupted its holder."""
+        if get_ident() == main_thread().ident:
+            return False
+        is_free = self.lock.acquire(timeout=_STAND_IN_SECONDS if self._is_stuck else _STUCK_LOCK_SECONDS)
+        if is_free:
+            self.lock.release()
+        else:
+            self._is_stuck = True
+        return not is_free
 
     def in_flight(self) -> list[Operation]:
         """Return the submitted operations that threads are still waiting for. The caller must hold the lock."""

@@ -20,8 +20,10 @@ import pytest
 
 from kvbus import AsyncClient, Client, Siblings
 from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.client.sync import shared_polling
 from kvbus.errors import ClientError, ConfigError, NoQuorum, RequestTimeout
 from tests.fake_node import FakeNode, FakeStore
+from tests.live.polling import wait_for
 from tests.programs import run_program
 
 
@@ -122,7 +124,7 @@ def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNo
 def test_waiting_thread_does_not_block_other_threads(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     # Without the periodic checks, a call that is not woken waits until the other thread's deadline.
     monkeypatch.setattr("kvbus.client.transport.sockets.SWEEP_SECONDS", 60)
-    monkeypatch.setattr("kvbus.client.sync.shared_polling._RECHECK_SECONDS", 60)
+    monkeypatch.setattr("kvbus.client.sync.shared_polling._STALLED_LEADER_SECONDS", 60)
     with Client(node.address) as client, waiting_thread(client, node):
         node.silent = False
         for _ in range(41):
@@ -222,6 +224,46 @@ def test_a_signal_handler_may_use_the_client_that_it_interrupts(node: FakeNode) 
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, previous)
     assert set(found) == {b"v"}
+
+
+@pytest.fixture
+def short_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_polling, "_STALLED_LEADER_SECONDS", 0.01)
+    monkeypatch.setattr(shared_polling, "_STUCK_LOCK_SECONDS", 0.01)
+
+
+@pytest.mark.usefixtures("short_stalls")
+def test_a_signal_handler_may_wait_for_another_thread_wherever_it_interrupts_the_client(node: FakeNode) -> None:
+    left, replies = 0, []
+
+    def interrupt(*_: object) -> None:
+        nonlocal left
+        left -= 1
+        if left == 0:
+            replies.append(worker.submit(client.put, "other", "v").result(timeout=10))
+
+    with ThreadPoolExecutor(1) as worker, Client(node.address) as client:
+        worker.submit(client.put, "k", "v").result()
+        while left <= 0:
+            left = len(replies) + 1
+            try:
+                sys.settrace(interrupt)
+                client.put("k", "w")
+            finally:
+                sys.settrace(None)
+    assert len(replies) > 20
+
+
+@pytest.mark.usefixtures("short_stalls")
+def test_a_call_in_flight_ends_at_its_deadline_while_a_signal_handler_holds_the_lock(node: FakeNode) -> None:
+    with ThreadPoolExecutor(1) as worker, Client(node.address) as client:
+        client.put("k", "v")
+        node.silent = True
+        put = worker.submit(client.put, "k", "w", deadline_ms=1000)
+        (poller,) = client._pollers.values()
+        wait_for(poller.in_flight)
+        with poller.lock:
+            assert isinstance(put.exception(timeout=10), RequestTimeout)
 
 
 def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
