@@ -24,7 +24,6 @@ from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
 from kvbus.core.health.probation import culprits
 from kvbus.core.health.round_trips import RoundTrips
-from kvbus.core.health.signals import LAG_SECONDS
 from kvbus.core.operations import AWAIT_LINKS
 from kvbus.wire.cbor import dumps
 
@@ -111,7 +110,7 @@ class NodeHealth:
         quiet = [address for address, node in choices.items() if now >= node.heard_at + _QUIET_SECONDS]
         if len(quiet) == len(choices):
             # The client has been idle. One that sends requests so rarely would pay a round of pings for each of them.
-            self.quiet_at = now + LAG_SECONDS
+            self.quiet_at = now + _QUIET_SECONDS / 2
             return []
         for address in quiet:
             choices.pop(address).pinged_at = now

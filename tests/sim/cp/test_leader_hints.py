@@ -236,4 +236,5 @@ def test_writes_go_to_the_leader_in_a_keyspace_that_is_added_later():
     world.requests.clear()
     for key in KEYS:
         client.put(key, b"v", keyspace="bank")
-    assert [name for name, _ in world.requests] == [world.leader(key, "bank") for key in KEYS]
+    receivers = [name for name, fields in world.requests if fields["op"] == "put"]
+    assert receivers == [world.leader(key, "bank") for key in KEYS]
