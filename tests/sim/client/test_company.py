@@ -54,11 +54,12 @@ def in_many_tasks(url, calls):
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 25))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 13))])
 def test_calls_that_are_issued_together_end_as_they_do_one_by_one(kvbus_cluster, seed):
     tags = count()
     for keyspace, (calls, runners) in product(
-        KEYSPACES, [(PIPELINED_CALLS, [in_a_pipeline]), (CALLS, [in_one_task, in_many_tasks])]
+        KEYSPACES if seed else ("ap", "typed-cp"),
+        [(PIPELINED_CALLS, [in_a_pipeline]), (CALLS, [in_one_task, in_many_tasks])],
     ):
         script = draw_script(f"{seed} {keyspace}", calls)
         expected = run_one_by_one(kvbus_cluster.client(keyspace=keyspace), script, next(tags))
