@@ -3,8 +3,6 @@
 import json
 import os
 import shutil
-import subprocess
-import sys
 import threading
 from collections import Counter
 from contextlib import closing, contextmanager
@@ -26,9 +24,9 @@ from tests.live.bulk_data import (
     write_bulk_data,
 )
 from tests.live.local_cluster import LocalCluster, run_kvbus, unstarted_cluster
+from tests.live.old_code import extract, run_code_of
 from tests.live.polling import wait_for
 from tests.live.threads import in_threads
-from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -51,22 +49,11 @@ def with_code_of(folder, commit):
     return LocalCluster(folder, partial(run_code_of, folder.parent / commit))
 
 
-def run_code_of(source, arguments):
-    environment = {
-        **os.environ,
-        "PYTHONPATH": os.pathsep.join(map(str, (source, source / "modes", source / "storage"))),
-    }
-    return subprocess.check_output([sys.executable, "-m", "kvbus", *arguments], cwd=source, env=environment, text=True)
-
-
 @contextmanager
 def old_cluster(tmp_path, commit, nodes=3):
     """Run nodes of ``commit``. The cluster's own commands start nodes of the code under test."""
     source, folder = tmp_path / commit, tmp_path / "c"
-    source.mkdir()
-    archive = subprocess.run(["git", "archive", commit], cwd=CHECKOUT, capture_output=True, check=False)
-    assert archive.returncode == 0, f"this test needs a clone that has commit {commit}: {archive.stderr.decode()}"
-    subprocess.run(["tar", "-x"], cwd=source, input=archive.stdout, check=True)
+    extract(commit, source)
     with closing(LocalCluster(folder)) as cluster:
         with_code_of(folder, commit).up(nodes, SETTINGS, room=2)
         assert not any(is_upgraded(cluster, name) for name in cluster.names)

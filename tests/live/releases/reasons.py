@@ -1,0 +1,88 @@
+"""The reasons for which a row of the table may differ from an earlier release.
+
+Only a wrong result may be corrected, and only a refused call may begin to work. A new reason must say which it is.
+"""
+
+import re
+from typing import NamedTuple
+
+
+class Reason(NamedTuple):
+    """The first three fields are patterns for the start of a row, of its earlier result and of its current result."""
+
+    row: str
+    before: str
+    now: str
+    text: str
+
+    def explains(self, row, before, now):
+        return all(map(re.match, self[:3], (row, before, now)))
+
+
+_REFUSED = "raises InvalidValue"
+_ACCEPTED = "(?!raises)"
+_LISTINGS = r"(\w+: collection|plain|numbered)\."
+
+_SINCE_0_8 = [
+    Reason(_LISTINGS, "raises TypeError", "", "Version 0.8 refused arguments that 0.7 accepted."),
+    Reason(
+        r"plain.page\(reverse=True, cursor=|numbered.items\(reverse=True\)",
+        "raises BadRequest",
+        _ACCEPTED,
+        "Version 0.8 refused cursors and reversed listings that 0.7 accepted.",
+    ),
+    Reason(
+        "model: (outdated total|sorted list|clamped number|stripped text|rounded number|uncompared field),",
+        _REFUSED,
+        _ACCEPTED,
+        "Version 0.8 refused values that only the model's own code changes.",
+    ),
+    Reason("model: outdated derived", ".*is_admin=True", ".*is_admin=False", "Version 0.8 read an outdated field."),
+]
+_SINCE_0_7 = [
+    Reason("", "raises (AttributeError|NameError)", "", "The call is new."),
+    Reason(r"numbered.items\(start", "raises TypeError", "raises BadRequest", "A tuple as a bound is new."),
+    Reason(r".*reverse=True\).cursor", "'", "'", "A cursor now names its direction. Both forms are accepted."),
+    Reason(r'plain.page\(reverse=True, cursor="wcv', "raises BadRequest", _ACCEPTED, "The cursor is from 0.8."),
+    Reason(r'plain.items\(start="(plain/)?c"', r"\[", r"\[", "A string as a bound is a key, as everywhere else."),
+    Reason(
+        r"unsorted\.|bank: collection.(page|items)",
+        _ACCEPTED,
+        ".* and warns$",
+        "The listing is not sorted although it has a hash tag.",
+    ),
+    Reason(
+        "model: (colliding keys|pattern with flags|untyped time|ambiguous union|subclass|hash),",
+        _ACCEPTED,
+        _REFUSED,
+        "The value came back different.",
+    ),
+    Reason("model: secret,", _ACCEPTED, ".* and warns$", "The secret is lost."),
+    Reason("model: field without init,", ".*count=0", ".*count=3", "The field was lost."),
+    Reason(
+        "kvbus scan one: -o json$", ".*kvbus-result", "(?!.*kvbus-result)", "The results of transact need --internal."
+    ),
+]
+_SINCE_BOTH = [
+    Reason("model: failing validator,", "raises ZoneInfo", _REFUSED, "One such value stopped a listing or a mirror."),
+    Reason(
+        "model: itera(tor|ble)",
+        f".*ValidatorIterator|{_REFUSED}",
+        "(?!raises|.*ValidatorIterator)",
+        "An Iterable was refused, or came back as an iterator that could raise.",
+    ),
+    Reason(r"\(\w+ := .*acquire", "None", "True", "`if lock.acquire():` skipped the work and kept the lock."),
+]
+
+REASONS = {"2453fcea": _SINCE_0_7 + _SINCE_BOTH, "7a5964f4": _SINCE_0_8 + _SINCE_BOTH}
+"""The reasons by the commit of each release, which are 0.7.0 and 0.8.0."""
+
+
+def unexplained(release, before, now):
+    """Return the rows whose results differ from those of ``release`` without a reason. New rows are no difference."""
+    results = ((row, result, now.get(row, "missing")) for row, result in before.items())
+    return {
+        row: f"{old} became {new}"
+        for row, old, new in results
+        if old != new and not any(reason.explains(row, old, new) for reason in REASONS[release])
+    }
