@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
 
-from kvbus.cli.backup.listing import LocationArgument, report_degraded
+from kvbus.cli.backup.listing import LocationArgument, report_degraded, report_earlier_data
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.key_parts import KeyArguments
@@ -168,6 +168,7 @@ async def _restore(
                     ambiguity = catalog.ambiguity(selection.keyspaces, survey.node_ids, clock())
                 else:
                     ambiguity = catalog.ambiguity_of_time(manifest, survey.node_ids, clock())
+                report_earlier_data(catalog, manifest)
                 if ambiguity:
                     resumed = None if at else await _interrupted_restore(connection, survey, catalog, selection)
                     if resumed is None:

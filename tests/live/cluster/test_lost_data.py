@@ -178,7 +178,9 @@ def test_accepted_loss_is_refilled_from_the_backup_with_higher_fencing_tokens(in
     # A scheduled backup may run before the restore.
     backup = incident.back_up()
     assert incident.backups() == [incident.first_backup, backup["name"]]
-    assert f"{incident.first_backup} is the last complete backup" in run_kvbus("backups", incident.location).stderr
+    hint = f"{incident.first_backup} is the last complete backup"
+    assert hint in run_kvbus("backups", incident.location).stderr
+    assert hint in kvbus(nodes, "restore", incident.location, "--if-absent")
     placeholders = {"LOCATION": incident.location, "BACKUP": incident.first_backup}
     kvbus(nodes, *(placeholders.get(word, word) for word in shlex.split(accepted["restore"])[1:]))
     for space in SPACES:
