@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
-from kvbus.client.machine.state_machine import Routing
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+
+Routing = Literal["topology", "direct"]
 
 _ALWAYS_PASSED = ("keyspace", "deadline_ms", "routing", "packing", "expected", "key")
 """The constructor of a subclass must accept these arguments. It may be older than the other options."""

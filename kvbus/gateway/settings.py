@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
-from kvbus.client.machine.state_machine import Routing
+from kvbus.client.settings import Routing
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 

@@ -11,8 +11,7 @@ from operator import attrgetter
 from random import Random
 from typing import cast
 
-from kvbus.client.machine.state_machine import Routing
-from kvbus.client.settings import ClientSettings
+from kvbus.client.settings import ClientSettings, Routing
 from kvbus.config.data_centres import Sites, least_populated_dc
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition

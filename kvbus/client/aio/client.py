@@ -58,10 +58,9 @@ from kvbus.client.collection.view import View
 from kvbus.client.default_options import DefaultOptions
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.retrying_machine import new_machine
-from kvbus.client.machine.state_machine import Routing
 from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
-from kvbus.client.settings import ClientSettings
+from kvbus.client.settings import ClientSettings, Routing
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import Simulation, Transport, resolve_url, simulated_target

@@ -65,7 +65,7 @@ class KeyOrders:
                 if operation.kind == TXN:
                     operation.deadline = now + seconds
                     keys, checked = self._keys[operation] = transaction_keys(params), checked_keys(params)
-                    _, awaited = order.reserve(keys, checked, operation)
+                    _, awaited = order.reserve(keys, operation, checked)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:
@@ -77,7 +77,7 @@ class KeyOrders:
                 if key not in in_flight:
                     in_flight[key] = operation.kind
                 elif not order.try_start(key, operation.kind):
-                    order.wait(key, operation, operation.kind)
+                    order.wait(key, operation)
                     continue
             ready.append(operation)
         return ready
@@ -126,8 +126,9 @@ class KeyOrders:
         if not order.has_waiting or first.alone or not first.params.is_ordered:
             return
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
-        for put in list(frame.operations):
-            key, last, readers = put.key or b"", put, set[object]()
+        for put in [each for each in frame.operations if order.next(each.key or b"") is not None]:
+            key, last = put.key or b"", put
+            readers: set[object] = set()
             while (following := order.next(key)) is not None and not following.alone and following.deadline <= latest:
                 if following.kind == "get":
                     if not (takes_gets and following.deadline >= first.deadline and can_answer(last, following)):

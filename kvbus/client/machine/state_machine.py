@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from itertools import filterfalse, repeat
 from math import inf
-from typing import ClassVar, Literal, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
@@ -60,6 +60,7 @@ from kvbus.client.machine.timeouts import (
 from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
+from kvbus.client.settings import Routing
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.health.signals import LAG_SECONDS
 from kvbus.core.operations import AWAIT_LINKS, WRITES
@@ -75,8 +76,6 @@ from kvbus.errors import (
 )
 from kvbus.wire.cbor import CborError, decode_map
 from kvbus.wire.plain_replies import plain_reply
-
-Routing = Literal["topology", "direct"]
 
 MARGIN_SECONDS = 0.25
 """How long the client waits beyond the deadline, so that the node's more informative timeout error can arrive."""

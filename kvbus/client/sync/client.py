@@ -16,10 +16,9 @@ from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
 from kvbus.client.api.watch import Watch
 from kvbus.client.machine.retrying_machine import new_machine
-from kvbus.client.machine.state_machine import Routing
 from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
-from kvbus.client.settings import ClientSettings
+from kvbus.client.settings import ClientSettings, Routing
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.client.sync.read_poller import POLLIN, SelectPoller, open_poller

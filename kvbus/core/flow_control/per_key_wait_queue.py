@@ -112,7 +112,7 @@ class PerKeyWaitQueue:
         assert call.order is not None
         self.is_active = True
         if isinstance(call, TransactionCall):
-            call.keys, awaited = call.order.reserve(call.transaction.keys, self._checked.get(call, ()), columns)
+            call.keys, awaited = call.order.reserve(call.transaction.keys, columns, self._checked.get(call, ()))
             if not awaited:
                 return columns
             self._awaited[columns] = awaited

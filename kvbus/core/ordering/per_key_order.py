@@ -58,14 +58,14 @@ class KeyOrder(Generic[Item]):
         self._start(key, kind)
         return True
 
-    def wait(self, key: bytes, item: Item, kind: str) -> None:
-        """Add ``item``, which has ``kind`` on ``key``, to the end of that key's queue."""
+    def wait(self, key: bytes, item: Item, kind: str | None = None) -> None:
+        """Add ``item`` to the end of the queue for ``key``. ``kind`` replaces the item's own kind on that key."""
         self._queues.setdefault(key, deque()).append(item)
-        if kind != item.kind:
+        if kind is not None and kind != item.kind:
             self._queued_kinds[key, item] = kind
 
     def reserve(
-        self, keys: Sequence[bytes], checked: Container[bytes], item: Item
+        self, keys: Sequence[bytes], item: Item, checked: Container[bytes] = ()
     ) -> tuple[list[bytes], dict[bytes, None]]:
         """Reserve for the transaction ``item`` each of ``keys`` that is free, and queue ``item`` on each busy key.
 

@@ -13,7 +13,7 @@ import pytest
 
 from kvbus import AsyncClient, Client
 from kvbus.client import Unreachable
-from kvbus.client.machine.state_machine import Routing
+from kvbus.client.settings import Routing
 from tests.fake_node import FakeNode, FakeStore
 from tests.programs import run_program
 
