@@ -173,6 +173,10 @@ class Group:
             # The first member waits until the others know of the change, and each further one waits for its turn.
             self._election_at = now + self._timing.heartbeat_seconds * (1 + 2 * self._member_position)
 
+    def skip_election_timeout(self, now: float) -> None:
+        """Start an election at the next poll, because no other node can be the leader."""
+        self._election_at = now
+
     def set_abstainers(self, nodes: NodeMask) -> None:
         """Set the members that abstain (see :mod:`.quorum`), until the members change."""
         self._abstainers = [peer for peer in self._peers if nodes >> peer & 1]

@@ -143,6 +143,9 @@ class Replicas:
             self.rebalancer.create_voters(self._context.unused_in_epoch)
             may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
+        if len(self._topology.members) == 1:
+            for group in self.groups.values():
+                group.skip_election_timeout(now)
         if may_have_lost_votes:
             self.unrecorded_lost_votes = dict.fromkeys(self.rebalancer.replicas_with_votes())
 

@@ -150,8 +150,10 @@ class LeaderTransfer:
         return has_started
 
     def transfer_all(self, now: float, output: Output) -> int:
-        """Start transferring all leaderships to other members, and return how many groups this node still leads."""
-        led = [group for group in self._groups.values() if group.role is Role.LEADER]
+        """Start transferring all leaderships to other members, and return how many are left to transfer."""
+        # A sole owner has nobody to transfer to, so its stop must not wait for that.
+        owners = self._topology.raft_owners
+        led = [each for each in self._groups.values() if each.role is Role.LEADER and len(owners[each.group_id]) > 1]
         for group in led:
             self.transfer(group, now, output)
         return len(led)
