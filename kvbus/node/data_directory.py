@@ -83,6 +83,8 @@ class DataDirectory:
         lineage, stored_document = "" if stored is None else stored.lineage, document
         if stored is not None and document is not None and document.awaits_adoption(lineage):
             document = with_file_addresses(document, config, stored.file_settings)
+        if document is not None:
+            document = _with_sole_member_moved(document, config)
         is_readdressed = document is not stored_document
         if join is not None and (addresses := _members_to_contact(config, stored, document, is_same_endpoint)):
             received, voter = join(addresses, self._topology_file.voter, lineage)
@@ -285,6 +287,18 @@ class DataDirectory:
         except OSError as error:
             # Without a saved lease, the next start treats the shutdown as unclean and begins a new lease.
             self._log("hold_not_handed_on", {"reason": str(error)})
+
+
+def _with_sole_member_moved(document: Document, config: NodeConfig) -> Document:
+    """Return ``document`` with the file's addresses if this node is the only member, and so has nobody to tell."""
+    node = document.named(config.name)
+    if config.join or node is None or list(document.current_members()) != [node]:
+        return document
+    entry, listed = document.entries[node], next(each for each in config.members if each.name == config.name)
+    member = replace(entry.member, client=listed.client, peer=listed.peer, gossip=listed.gossip)
+    if member == entry.member or is_wildcard(member.client):
+        return document
+    return replace(document, entries=document.with_entry(node, replace(entry, member=member)))
 
 
 def _members_to_contact(
