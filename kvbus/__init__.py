@@ -1,6 +1,6 @@
 """kvbus is a distributed, highly available key-value store built on ZeroMQ.
 
-``Client``, ``AsyncClient`` and the exceptions are imported on first use, which keeps ``import kvbus`` fast::
+The clients, ``LocalStore`` and the exceptions are imported on first use, which keeps ``import kvbus`` fast::
 
     from kvbus import Client
 
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
         Unsupported,
         WrongType,
     )
+    from kvbus.local.store import LocalStore
 
 __version__ = "0.8.0"
 
@@ -94,6 +95,7 @@ __all__ = [
     "ItemChange",
     "Key",
     "KvbusError",
+    "LocalStore",
     "Lock",
     "LockLost",
     "LockTimeout",
@@ -164,7 +166,7 @@ def __getattr__(name: str) -> object:
     """Import a public name on first use."""
     if name not in __all__:
         raise AttributeError(f"module 'kvbus' has no attribute {name!r}")
-    home = "kvbus.client" if name in _CLIENT else "kvbus.errors"
+    home = "kvbus.client" if name in _CLIENT else "kvbus.local.store" if name == "LocalStore" else "kvbus.errors"
     value: object = getattr(import_module(home), name)
     globals()[name] = value
     return value

@@ -282,6 +282,15 @@ def read_keyspaces(path: Path) -> dict[str, KeyspaceSection]:
     tables = {
         key: each for key, each in read_toml(path).items() if key not in Settings.model_fields or key == "keyspaces"
     }
+    return keyspaces_in(tables, path)
+
+
+def keyspaces_in(tables: Mapping[str, object], path: Path) -> dict[str, KeyspaceSection]:
+    """Validate the ``[keyspaces]`` among ``tables``. An error names ``path`` as their source.
+
+    Raises:
+        ConfigError: A key is unknown or invalid. The message names the key.
+    """
     try:
         return Settings.model_validate({**tables, "node": {"name": "any", "data_dir": "any"}}).keyspaces
     except ValidationError as error:

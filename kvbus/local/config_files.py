@@ -17,6 +17,7 @@ from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.local.toml_writer import toml_text
 from kvbus.plugins import mode_name
 from kvbus.security.new_keys import make_cluster
+from kvbus.system.folders import sync_file
 from kvbus.system.text_files import decoded
 
 _REPLICAS = 3
@@ -41,6 +42,7 @@ def write_configs(
     secure: bool = False,
     sites: Sites | None = None,
     frozen: Collection[str] = (),
+    keyspaces: Mapping[str, Mapping[str, object]] | None = None,
 ) -> None:
     """Write and validate each node's ``config.toml``.
 
@@ -56,12 +58,15 @@ def write_configs(
         secure: Whether to secure the cluster. Credentials are generated unless they already exist.
         sites: The data centre of each node of a new cluster.
         frozen: The keyspaces whose sections stay as they are.
+        keyspaces: Keyspace sections that are merged like those of ``extra``.
 
     Raises:
         ConfigError: A setting is invalid, or ``extra`` contains a generated setting. All files are unchanged.
         OSError: A file cannot be written. All files are unchanged.
     """
     added = _requested(mode, extra)
+    if keyspaces:
+        added = _merged(added, {"keyspaces": keyspaces})
     if frozen:
         added["keyspaces"] = {name: each for name, each in _table(added, "keyspaces").items() if name not in frozen}
     if sites is not None:
@@ -157,6 +162,7 @@ def _read_extra_settings(extra: Path) -> dict[str, object]:
 def _write(staged: Path, text: str) -> None:
     try:
         staged.write_text(text, encoding="utf-8")
+        sync_file(staged)
     except OSError as error:
         # The error for a full disk contains no file name.
         raise OSError(error.errno, error.strerror, str(staged)) from error

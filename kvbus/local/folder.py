@@ -23,6 +23,7 @@ from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ConfigError
 from kvbus.local.process import is_exiting, is_node, is_stopped, send_signal
 from kvbus.security.key_files import FIRST_CLIENT, read_table
+from kvbus.system.folders import sync_file
 from kvbus.system.shell_quoting import shell_word
 
 HOST = "127.0.0.1"
@@ -251,15 +252,15 @@ class ClusterFolder:
         return match
 
     @contextmanager
-    def locked(self) -> Generator[None]:
-        """Lock the cluster against changes by other commands for the duration of the ``with`` block.
+    def locked(self) -> Generator[int]:
+        """Lock the cluster against changes by other commands for the ``with`` block, which gets the lock's descriptor.
 
         A directory that was created for the lock is removed afterwards if it is empty. On a file system that does not
         support locks, the block runs without one.
         """
         descriptor, is_new = self._acquire_lock()
         try:
-            yield
+            yield descriptor
         finally:
             if is_new:
                 with suppress(OSError):
@@ -301,11 +302,12 @@ class ClusterFolder:
         staged = self.path.with_suffix(".json.new")
         try:
             staged.write_text(text, encoding="utf-8")
+            sync_file(staged)
             os.replace(staged, self.path)
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(self.path)) from error
 
-    def set_pid(self, name: str, pid: int) -> None:
+    def set_pid(self, name: str, pid: int | None) -> None:
         """Record the PID of the node ``name``. The caller must be inside :meth:`locked`."""
         self.write([replace(node, pid=pid) if node.name == name else node for node in self.nodes()])
 

@@ -12,9 +12,7 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.errors import ConfigError, KvbusError
-from kvbus.local.config_files import relocated_nodes
 from kvbus.local.folder import ClusterFolder, LocalNode
-from kvbus.local.membership import refresh_join_addresses
 from kvbus.local.ports import check_ports
 from kvbus.local.process import last_line, spawn
 
@@ -60,6 +58,10 @@ def start_stopped(cluster_folder: ClusterFolder, name: str) -> StartedNode | Non
         ConfigError: There is no such node, its configuration file is missing, or one of its ports is in use.
         OSError: The PID cannot be recorded. The process has been killed.
     """
+    # These modules take long to import, and opening a ``LocalStore`` needs neither.
+    from kvbus.local.config_files import relocated_nodes
+    from kvbus.local.membership import refresh_join_addresses
+
     cluster_folder.node(name)  # Check that the cluster exists first, because locking creates the directory.
     with cluster_folder.locked():
         nodes = relocated_nodes(cluster_folder)
@@ -153,8 +155,12 @@ def link_states(response: Mapping[str, object]) -> Mapping[str, str]:
 
 
 def _is_ready(response: Mapping[str, object], names: Sequence[str]) -> bool:
-    is_serving = bool(response.get("ready")) or _serves_while_waiting(response)
-    return is_serving and all(link_states(response).get(name) == "up" for name in names)
+    return is_serving(response) and all(link_states(response).get(name) == "up" for name in names)
+
+
+def is_serving(response: Mapping[str, object]) -> bool:
+    """Return whether a ``/readyz`` response says that the node serves clients."""
+    return bool(response.get("ready")) or _serves_while_waiting(response)
 
 
 def _is_refused(response: Mapping[str, object]) -> bool:

@@ -52,7 +52,7 @@ def ephemeral_overlap(ports: range) -> range | None:
 
 
 class PortBlock:
-    """A block of free ports for ``nodes`` nodes, starting at ``base``.
+    """A block of free ports for ``nodes`` nodes, starting at ``base``, which is ``preferred`` if possible.
 
     The block stays reserved until it is closed or its process exits. Ports are reserved in ranges of 100. This
     object binds the last port of each range, which signals to other instances that the whole range is reserved.
@@ -61,10 +61,13 @@ class PortBlock:
         OSError: No block is free.
     """
 
-    def __init__(self, nodes: int) -> None:
+    def __init__(self, nodes: int, preferred: int | None = None) -> None:
         blocks = -(-(nodes * PORTS_PER_NODE + 1) // _BLOCK_PORTS)
-        for number in range(_BLOCKS):
-            self.base = _FIRST_PORT + number * _BLOCK_PORTS
+        bases = [_FIRST_PORT + number * _BLOCK_PORTS for number in range(_BLOCKS)]
+        if preferred is not None and preferred + blocks * _BLOCK_PORTS <= 65_536:
+            bases.insert(0, preferred)
+        for base in bases:
+            self.base = base
             self._claims: list[socket.socket] = []
             if self._claim(blocks) and self._is_free(nodes):
                 return

@@ -26,6 +26,12 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
+def sync_file(path: Path) -> None:
+    """Make the contents of a file durable."""
+    with path.open("rb") as file:
+        sync_descriptor(file.fileno())
+
+
 def sync_descriptor(descriptor: int) -> None:
     """Make an open file or directory durable. On macOS, a plain fsync would leave the data in the drive's cache."""
     if full_fsync := getattr(fcntl, "F_FULLFSYNC", 0):

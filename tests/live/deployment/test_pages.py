@@ -76,9 +76,9 @@ def recipe(addresses: list[str], text: str) -> Iterator[IO[str]]:
         "docs/guides/counters-sets-maps.md",
     ],
 )
-def test_the_examples_run(addresses: list[str], page: str) -> None:
+def test_the_examples_run(addresses: list[str], page: str, tmp_path) -> None:
     program = "\n".join(block for block in examples(page, addresses) if block not in endless_recipes(addresses))
-    output_of(sys.executable, "-c", program)
+    output_of(sys.executable, "-c", program, cwd=tmp_path)
 
 
 def test_first_put_and_get_of_the_protocol_print_the_documented_replies(addresses: list[str]) -> None:

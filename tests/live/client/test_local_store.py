@@ -1,0 +1,154 @@
+"""``LocalStore`` with real processes that open it together, close it or die."""
+
+import asyncio
+import os
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvbus import Client, ConfigError, KvbusError, LocalStore, Unauthorized
+from kvbus.local.folder import ClusterFolder
+from tests.live.local_cluster import run_kvbus
+from tests.live.polling import wait_for
+
+COUNTER = """
+import sys
+from kvbus import LocalStore
+with LocalStore(sys.argv[1]) as store, store.client(deadline_ms=20_000) as client:
+    for _ in range(int(sys.argv[2])):
+        print(client.incr("count"), flush=True)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    yield tmp_path / "store"
+    for listing in tmp_path.glob("*/cluster.json"):
+        if (listing.parent / "n1").exists():
+            ClusterFolder(listing.parent).nodes()[0].kill()
+
+
+def node_of(folder):
+    return ClusterFolder(folder).nodes()[0]
+
+
+def count(folder, **options):
+    with LocalStore(folder, **options) as store, store.client() as client:
+        return client.incr("count")
+
+
+def counter(folder, times):
+    command = [sys.executable, "-c", COUNTER, str(folder), str(times)]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
+
+
+def test_node_runs_until_the_last_user_closes_the_store(folder):
+    with LocalStore(folder) as first:
+        assert count(folder) == 1
+        assert run_kvbus("get", "count", "--dir", str(folder)).returncode == 0
+
+        async def increment():
+            async with first.async_client() as client:
+                return await client.incr("count")
+
+        assert asyncio.run(increment()) == 2
+        with Client.from_url(first.url, key=first.key) as client, client.lock("job", ttl_ms=10_000):
+            client.txn(put={"{a}1": "x", "{a}2": "y"})
+        with Client.from_url(first.url, key="") as stranger, pytest.raises(Unauthorized):
+            stranger.get("count")
+        node = node_of(folder)
+    assert (node.is_running(), node_of(folder).pid) == (False, None)
+    assert '"stopped"' in node.log.read_text().splitlines()[-1]
+    assert [stat.S_IMODE(each.stat().st_mode) for each in (Path(first.key), node.folder)] == [0o600, 0o700]
+    with pytest.raises(RuntimeError, match="closed"):
+        first.client()
+
+
+def test_processes_that_open_a_new_store_together_lose_no_increment_when_some_are_killed(folder):
+    finishing, killed = [counter(folder, 20) for _ in range(2)], [counter(folder, 10**6) for _ in range(2)]
+    numbers = [process.stdout.readline() for process in killed]
+    for process in finishing:
+        numbers += process.communicate()[0].split()
+    for process, number in zip(killed, (signal.SIGKILL, signal.SIGTERM), strict=True):
+        os.killpg(process.pid, number)
+        with process:
+            numbers += process.stdout.read().split()
+    assert [process.returncode for process in finishing] == [0, 0]
+    wait_for(lambda: node_of(folder).pid is None, lambda: "the node has not stopped", seconds=15)
+    assert len({*map(int, numbers)}) == len(numbers) >= 42
+    assert count(folder) > max(map(int, numbers))
+
+
+@pytest.mark.parametrize("keyspaces", [None, {"added": {}}], ids=["first topology", "changed topology"])
+def test_moved_store_opens_on_other_ports_if_its_own_are_taken(folder, keyspaces):
+    assert count(folder, keyspaces=keyspaces) == 1
+    port, moved = node_of(folder).port(), folder.rename(folder.with_name("moved"))
+    with socket.create_server(("127.0.0.1", port)), LocalStore(moved) as store, store.client() as client:
+        assert client.incr("count") == 2
+        assert node_of(moved).port() != port
+        assert [node["client"] for node in client.topology()["nodes"]] == [node_of(moved).client]
+    assert count(moved, keyspaces={"later": {}}) == 3
+    assert not folder.exists()
+
+
+def test_missing_keyspaces_are_added_and_different_ones_are_refused(folder):
+    with LocalStore(folder, keyspaces={"default": {"value_bytes": 50_000}, "tags": {"typed": True}}) as store:
+        with pytest.raises(ConfigError, match='keyspace tags exists with mode = "ap"'):
+            LocalStore(folder, keyspaces={"new": {}, "tags": {"mode": "cp"}})
+        LocalStore(folder, keyspaces={"tags": {}, "logs": {"quota_bytes": "1MB"}}).close()
+        with store.client() as client:
+            keyspaces = client.hello()["keyspaces"]
+    assert sorted(keyspaces) == ["default", "logs", "tags"]
+    assert [keyspaces["default"][key] for key in ("mode", "placement", "value_bytes")] == ["cp", "tags", 50_000]
+    assert keyspaces["logs"]["quota_bytes"] == 10**6
+
+
+def test_store_never_stops_a_node_that_a_command_has_started(folder):
+    assert count(folder) == 1
+    assert run_kvbus("cluster", "up", "--dir", str(folder)).returncode == 0
+    pid = node_of(folder).pid
+    assert count(folder) == 2
+    assert (node_of(folder).pid, node_of(folder).is_running()) == (pid, True)
+
+
+def test_next_user_restarts_a_node_that_has_crashed(folder):
+    with LocalStore(folder) as store, store.client(deadline_ms=20_000, retry_writes=True) as client:
+        assert client.incr("count") == 1
+        node_of(folder).kill()
+        assert count(folder) == 2
+        assert client.incr("count") == 3
+    assert not node_of(folder).is_running()
+
+
+def test_failed_start_reports_the_log_and_leaves_the_store_usable(folder):
+    assert count(folder) == 1
+    config = Path(node_of(folder).config)
+    text = config.read_text()
+    config.write_text(f"{text}[storage]\nengine = 'none'\n")
+    with pytest.raises(KvbusError, match=r"the node has not started: .*engine"):
+        LocalStore(folder)
+    config.write_text(text)
+    assert count(folder) == 2
+
+
+@pytest.mark.parametrize("name", ["notes.txt", ".hidden", "cluster.json"])
+def test_directory_with_other_files_is_refused_and_left_untouched(folder, name):
+    folder.mkdir()
+    (folder / name).write_text("mine")
+    before = folder.stat().st_mtime_ns
+    with pytest.raises(ConfigError, match=name):
+        LocalStore(folder)
+    with pytest.raises(ConfigError, match="is not a directory"):
+        LocalStore(folder / name)
+    assert ([each.read_text() for each in folder.iterdir()], folder.stat().st_mtime_ns) == (["mine"], before)
+
+
+def test_invalid_setting_is_refused_before_anything_is_created(folder):
+    with pytest.raises(ConfigError, match=r"\[keyspaces.logs\] qouta"):
+        LocalStore(folder, keyspaces={"logs": {"qouta": 1}})
+    assert not folder.exists()
