@@ -50,6 +50,7 @@ def test_large_partition_is_split_into_pages_that_ignore_later_writes_and_compac
     world = cluster(1, partitions=1)
     rows, exports = fill(world, "bank", 2 * PAGE_RECORDS + 5), []
     writer = world.open_plain_client("n1")
+    world.timeline.run(1)
 
     def disturb(request):
         if request.operation == "export":

@@ -91,7 +91,7 @@ def test_expired_values_are_removed_from_all_replicas_without_being_read() -> No
 
 
 def one_leader() -> World:
-    return settled_world(1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4)
+    return settled_world(1, keyspaces={"default": Keyspace(name="default", mode="cp")}, partitions=4, run_seconds=2)
 
 
 def stored(world: World) -> int:
