@@ -17,12 +17,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from math import inf
 
+from kvbus.client.machine.link_reports import LinkReports
 from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
 from kvbus.client.replies import Fields
-from kvbus.core.health.probation import culprits
 from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.operations import AWAIT_LINKS
 from kvbus.wire.cbor import dumps
@@ -224,52 +224,25 @@ class NodeHealth:
     def update(self) -> None:
         """Derive the reasons from the suspicions and the reports."""
         links, names = self._links, self._names()
-        local = {name for address, name in names.items() if address in (links.local or names)}
         suspects = [address for address, node in links.nodes.items() if node.probe_at < inf]
         # Any other suspect may only be working on a slow request, so it is a better choice than an isolated node.
         hung = [each for each in suspects if links.nodes[each].has_timed_out or self.is_reported_as_hung(each)]
-        reports = {address: node.report for address, node in links.nodes.items() if node.report and address not in hung}
-
-        def is_local_link(address: str, peer: str) -> bool:
-            # If no data centre is remote, this includes the peers to which the client has no connection.
-            return not links.local or {peer, names.get(address)} <= local
-
-        lost = {
-            address: [*each.unreachable, *(name for name in each.slow if is_local_link(address, name))]
-            for address, each in reports.items()
-        }
-        self.isolated = [
-            address
-            for address, own in lost.items()
-            if not self._is_direct
-            and len(own) > 1
-            and any(
-                names.get(address) in theirs or reports[other].removals > reports[address].removals
-                for other, theirs in lost.items()
-                if len(theirs) < len(own)
-            )
-        ]
-
-        def blame(complaints: Callable[[str], Sequence[str]]) -> list[str]:
-            """Return the local nodes that the local nodes' complaints point to, by name."""
-            known = {name: complaints(each) if each in reports else () for each, name in names.items() if name in local}
-            counted = {reporter: [name for name in others if name in local] for reporter, others in known.items()}
-            return [] if self._is_direct else culprits(counted)
+        latest = {address: node.report for address, node in links.nodes.items() if node.report and address not in hung}
+        reports = LinkReports(latest, names, links.local)
+        blamed: list[str] = []
+        slow: list[str] = []
+        outdated: list[str | None] = []
+        if not self._is_direct:
+            self.isolated, self._failing = reports.isolated_addresses(), reports.failing()
+            blamed, slow, outdated = reports.blamed(), reports.slow(), reports.outdated()
+        lagging = [address for address, node in links.nodes.items() if node.is_slow]
 
         def addresses(chosen: Collection[str | None]) -> list[str]:
             return [address for address, name in names.items() if name in chosen]
 
-        self._failing = blame(lost.__getitem__)
-        blamed = blame(lambda each: reports[each].probation)
-        slow = addresses(blame(lambda each: reports[each].slow))
-        removals = 0 if self._is_direct else max((each.removals for each in reports.values()), default=0)
-        outdated = [names.get(address) for address, each in reports.items() if each.removals < removals]
-        cuts = {(names.get(address), name) for address, own in lost.items() for name in own}
-        doubted = [*blamed, *outdated, *(names.get(each) for each, own in lost.items() if 2 * len(own) > len(names))]
-        unreached = {name for source, name in cuts if source not in doubted or (name, source) in cuts}
         links.avoid_exactly(addresses(blamed), Reason.BLAMED)
-        links.avoid_exactly(addresses(unreached), Reason.MISSES_WRITES)
-        links.avoid_exactly([*slow, *(each for each, node in links.nodes.items() if node.is_slow)], Reason.SLOW)
+        links.avoid_exactly(addresses(reports.missing_writes([*blamed, *outdated])), Reason.MISSES_WRITES)
+        links.avoid_exactly([*addresses(slow), *lagging], Reason.SLOW)
         links.avoid_exactly(addresses(outdated), Reason.OUTDATED)
         links.avoid_exactly(suspects, Reason.SUSPECTED)
         links.avoid_exactly(self.isolated, Reason.ISOLATED)
