@@ -11,6 +11,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 import pytest
@@ -19,8 +20,8 @@ from _pytest.runner import runtestprotocol
 from tests.mutation.operators import Switches
 
 _MEMORY_BYTES = 3 << 30
-_BLOCKED_SECONDS = 600
-"""The limit for a test that waits without using the CPU. It is high because the tool may run at the lowest priority."""
+_BLOCKED_SECONDS, _BLOCKED_CPU_SECONDS = 20, 0.002
+"""A test is blocked if it uses so little CPU time for so long. A test at the lowest priority still gets more."""
 
 
 class Pass(NamedTuple):
@@ -62,9 +63,16 @@ def _passes(
     for test, following in zip(tests, [*tests[1:], None], strict=False):
         switches.reached.clear()
         started = time.process_time()
-        # Both signals end the process.
+        # This timer's signal ends the process.
         signal.setitimer(signal.ITIMER_PROF, cpu_seconds(test))
-        signal.alarm(_BLOCKED_SECONDS)
+        _exit_if_blocked(-inf)
         if any(report.failed for report in runtestprotocol(test, log=False, nextitem=following)):
             return
         yield Pass(time.process_time() - started, sorted(switches.reached))
+
+
+def _exit_if_blocked(earlier_cpu_seconds: float) -> None:
+    if (cpu_seconds := time.process_time()) < earlier_cpu_seconds + _BLOCKED_CPU_SECONDS:
+        os._exit(0)
+    signal.signal(signal.SIGALRM, lambda *_: _exit_if_blocked(cpu_seconds))
+    signal.alarm(_BLOCKED_SECONDS)
