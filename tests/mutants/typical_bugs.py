@@ -333,8 +333,18 @@ MUTANTS = [
     Mutant("forward-answered-early", "a forwarded write is acknowledged immediately", forward_answered_early),
     Mutant("deadline-never-fires", "forwarded requests never time out", deadline_never_fires),
     Mutant("hedge-counts-twice", "a slow replica and its substitute both count", hedge_counts_twice),
-    Mutant("page-begins-too-late", "a scan's next page skips keys", page_begins_too_late),
-    Mutant("torn-tail-accepted", "the log's checksums are not checked", torn_tail_accepted),
+    Mutant(
+        "page-begins-too-late",
+        "a scan's next page skips keys",
+        page_begins_too_late,
+        test="tests/sim/ap/test_scans.py::test_next_page_includes_the_keys_that_extend_the_last_key",
+    ),
+    Mutant(
+        "torn-tail-accepted",
+        "the log's checksums are not checked",
+        torn_tail_accepted,
+        test="tests/unit/storage/test_commit_log.py::test_any_flipped_byte_of_a_sealed_log_is_detected_or_harmless",
+    ),
     Mutant("last-record-not-replayed", "replay skips the last record", last_record_not_replayed),
     Mutant(
         "failed-append-kept",

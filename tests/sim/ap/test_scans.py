@@ -55,6 +55,12 @@ def test_pages_hold_every_key_once_in_partition_and_key_order(nodes: int, limit:
     assert all("values" not in page for page in found)
 
 
+def test_next_page_includes_the_keys_that_extend_the_last_key() -> None:
+    world, keys = Bench(3, partitions=1), [b"a", b"a\0", b"a\0b", b"ab", b"b"]
+    world.ask(0, "mput", keys=keys, values=keys, w=3)
+    assert [key for page in pages(world, 0, limit=1) for key in page["keys"]] == keys
+
+
 @pytest.mark.parametrize("limit", [3, 1000])
 def test_values_are_returned_on_request(limit: int) -> None:
     world, keys = filled(5, 40)
