@@ -11,9 +11,11 @@ from kvbus.consensus.messages import (
     Heartbeat,
     HeartbeatResponse,
     RequestVote,
+    TimeoutNow,
     VoteResponse,
 )
-from kvbus.errors import DivergenceError
+from kvbus.errors import DivergenceError, ReadOnly
+from kvbus.ports.raft_log import ReservedVotes
 from tests.unit.consensus.stepped_replica import GROUP, Replica, leader_with_commit
 
 
@@ -103,7 +105,58 @@ def test_leader_steps_down_and_confirms_no_read_once_another_may_lead(cause):
     assert (group.leader_state, replica.out.ready_reads, replica.out.dropped_reads) == (None, [], ["read"])
 
 
+def test_candidates_own_vote_does_not_count_when_only_earlier_writes_are_durable():
+    replica = Replica()
+    replica.hear(1, TimeoutNow(0))
+    replica.group.persisted(replica.engine.durable_lsn, replica.now, replica.out)
+    replica.hear(1, VoteResponse(1, True, False))
+    assert replica.group.leader_state is None
+
+
+def test_replica_that_may_not_vote_takes_no_part_in_an_election(monkeypatch):
+    replica = Replica()
+    monkeypatch.setattr(replica.group, "_may_vote", lambda: False)
+    assert replica.hear(1, RequestVote(1, 0, 0)) + replica.wait(3.0) + replica.commit() == []
+    replica = candidate(3)
+    monkeypatch.setattr(replica.group, "_may_vote", lambda: False)
+    replica.hear(1, VoteResponse(2, True, False))
+    assert replica.group.leader_state is None
+
+
+def test_replica_with_a_partial_snapshot_neither_takes_over_nor_applies_entries():
+    replica = Replica()
+    replica.hear(1, Heartbeat(1, 1, 0, 0))
+    replica.group.log.begin_snapshot(5, 1)
+    replica.hear(1, Heartbeat(1, 2, 5, 0))
+    replica.hear(1, TimeoutNow(1))
+    assert (replica.group.log.term, replica.group.applicable_index) == (1, 0)
+
+
 # ── leaders ──
+
+
+@pytest.mark.parametrize("abstains", ["never", "before the election", "after the election", "until a move"])
+def test_learner_completes_a_quorum_only_while_the_third_member_abstains(abstains):
+    replica = Replica()
+    if abstains == "before the election":
+        replica.group.set_abstainers(0b100)
+    term = replica.leader_state()
+    if abstains in ("after the election", "until a move"):
+        replica.group.set_abstainers(0b100)
+    if abstains == "until a move":
+        replica.group.set_members([0, 1, 3], replica.now, replica.out)
+    replica.hear(1, AppendResponse(term, 1, True, learner_generation=1))
+    assert replica.group.commit_index == ("election" in abstains)
+
+
+def test_leader_that_was_elected_as_a_learner_accepts_no_write_while_a_follower_is_one():
+    replica = Replica()
+    replica.group.log.demote()
+    term = replica.leader_state()
+    replica.hear(1, AppendResponse(term, 1, True))
+    assert not replica.group.accepts_proposals(replica.now)
+    replica.hear(2, AppendResponse(term, 1, True))
+    assert replica.group.accepts_proposals(replica.now)
 
 
 @pytest.mark.parametrize(
@@ -290,3 +343,105 @@ def test_replica_from_an_earlier_stay_on_this_node_is_no_voter(move_epoch, is_vo
     storage = Replica().engine.raft_log
     GroupLog(storage, GROUP, 1, move_epoch=7).promote()
     assert GroupLog(storage, GROUP, 2, move_epoch).is_voter is is_voter
+
+
+def test_replica_that_discards_its_log_is_a_learner_without_a_commit_index():
+    replica, _ = leader_with_commit()
+    replica.group.discard_log(replica.now, replica.out)
+    assert (replica.group.log.is_voter, replica.group.log.last_index, replica.group.commit_index) == (False, 0, 0)
+
+
+def test_leader_that_was_elected_as_a_learner_becomes_a_voter_only_when_a_quorum_has_confirmed_it():
+    replica = Replica()
+    replica.group.log.demote()
+    term = replica.leader_state()
+    replica.wait(0.0)
+    replica.hear(1, AppendResponse(term, 1, True))
+    assert not replica.group.log.is_voter
+    replica.hear(2, AppendResponse(term, 1, True))
+    assert replica.group.log.is_voter
+
+
+def test_leader_that_loses_state_in_its_term_does_not_promote_itself():
+    replica, term = leader_with_commit()
+    replica.propose(b"entry")
+    replica.group.log.demote()
+    replica.hear(1, AppendResponse(term, 2, True))
+    assert not replica.group.log.is_voter
+
+
+def test_acknowledgement_of_an_earlier_learner_generation_does_not_count():
+    replica, term = leader_with_commit()
+    replica.hear(2, HeartbeatResponse(term, 0, learner_generation=2))
+    replica.wait(0.2)
+    replica.hear(2, AppendResponse(term, 2, True, learner_generation=2))
+    replica.propose(b"entry")
+    replica.hear(2, AppendResponse(term, 3, True, learner_generation=1))
+    assert replica.group.leader_state.progress[2].match_index == 2
+
+
+# ── the log ──
+
+
+def with_lost_applied_entries(size):
+    """Return a replica whose data includes five entries, of which its log has only two."""
+    replica = Replica(size, log=(1, 1))
+    replica.engine.raft_log.apply(GROUP, 5, [], [])
+    replica.group.log.reload()
+    return replica
+
+
+def test_replica_whose_log_has_lost_applied_entries_is_a_learner_and_matches_no_entry():
+    log = with_lost_applied_entries(3).group.log
+    assert (log.learner_generation > 0, log.match_term(1, 1), log.match_term(2, 1)) == (True, False, False)
+
+
+@pytest.mark.parametrize(("size", "last_index"), [(1, 5), (3, 2)])
+def test_only_a_sole_replica_continues_after_its_applied_entries(size, last_index):
+    replica = with_lost_applied_entries(size)
+    replica.wait(3.0)
+    assert replica.group.log.last_index == last_index
+
+
+def test_vote_in_the_reserved_space_of_a_full_disk_is_the_only_one_of_its_term(monkeypatch):
+    def refuse(*arguments):
+        raise ReadOnly("the disk is full")
+
+    log = GroupLog(Replica().engine.raft_log, GROUP, 1, reserved_votes=ReservedVotes(write=lambda votes: True))
+    monkeypatch.setattr(log, "replace_hard_state", refuse)
+    assert [log.grant_vote(candidate, RequestVote(5, 0, 0)) for candidate in (1, 2)] == [True, False]
+    log.reload()
+    assert (log.term, log.vote) == (5, 2)
+
+
+@pytest.mark.parametrize("step", ["append", "vote", "clear", "begin snapshot", "end snapshot"])
+def test_every_write_counts_as_unsynced_until_all_its_records_are_durable(step):
+    replica = Replica(log=(1,))
+    log = replica.group.log
+    match step:
+        case "append":
+            log.append(2, [1], [b"entry"])
+        case "vote":
+            log.save_hard_state(2, 1)
+        case "clear":
+            log.clear()
+        case "begin snapshot" | "end snapshot":
+            log.begin_snapshot(5, 1)
+    if step == "end snapshot":
+        log.end_snapshot()
+    lsn = replica.engine.commit()
+    assert (log.is_unsynced(lsn - 1), log.is_unsynced(lsn)) == (True, False)
+
+
+def test_takeover_is_recorded_for_its_own_move_only():
+    storage = Replica().engine.raft_log
+    GroupLog(storage, GROUP, 1, move_epoch=7).record_takeover()
+    GroupLog(storage, GROUP, 2).record_takeover()
+    assert [GroupLog(storage, GROUP, 3, epoch).has_taken_over for epoch in (7, 8)] == [True, False]
+
+
+def test_append_after_an_entry_that_contradicts_a_committed_one_is_noticed():
+    follower = Replica(log=(1, 1))
+    follower.hear(1, Heartbeat(1, 1, 2, 0))
+    with pytest.raises(DivergenceError):
+        follower.hear(2, AppendEntries(2, 2, 2, (), (), 0))

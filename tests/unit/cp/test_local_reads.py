@@ -1,5 +1,6 @@
 """A replica serves a read from its own data only if a majority has confirmed that no newer write can exist."""
 
+from dataclasses import replace
 from struct import pack, unpack
 
 import pytest
@@ -10,6 +11,8 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.tick import Effects, Tick
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.cp import frames
+from kvbus_modes.cp.requests.group_request import Gets
+from kvbus_modes.cp.requests.read_index_reads import ReadIndex
 from tests.sim.single_group import group_at, one_group
 
 
@@ -105,7 +108,49 @@ def test_direct_get_is_served_only_by_a_current_leader_with_a_majority_of_voters
             group.log.demote()
         case "unapplied entry":
             group.commit_index += 1
-    key = next(key for key, _ in world.engines[leader].scan(b"", AFTER_ALL) if key.endswith(b"k"))
-    reader = world.nodes[leader].modes["cp"].direct_reader
-    result = reader.read(world.keyspace, key, mask_of(quorum), Tick(world.time.now, 0), Effects())
+    result = direct_get(world, leader, quorum)
     assert (result and result.values) == (None if doubt else [b"old"])
+
+
+def engine_key(world, node):
+    return next(key for key, _ in world.engines[node].scan(b"", AFTER_ALL) if key.endswith(b"k"))
+
+
+def direct_get(world, node, quorum, **keyspace):
+    reader, tick = world.nodes[node].modes["cp"].direct_reader, Tick(world.time.now, 0)
+    return reader.read(replace(world.keyspace, **keyspace), engine_key(world, node), mask_of(quorum), tick, Effects())
+
+
+def test_half_of_the_voters_confirm_no_direct_get():
+    world, (leader, follower) = one_group(2)
+    assert direct_get(world, leader, [leader]) is None
+    assert direct_get(world, leader, [leader, follower])
+
+
+def test_direct_get_adds_the_keyspaces_base_to_the_revision():
+    world, nodes = one_group()
+    *_, revision = direct_get(world, nodes[0], nodes, rev_base=1000)
+    assert revision == world.ask(0, "get", key=b"k")["rev"] + 1000
+
+
+def test_learner_confirms_no_term_for_a_direct_get():
+    world, (_, follower, _) = one_group()
+    reader, log = world.nodes[follower].modes["cp"].direct_reader, group_at(world, follower).log
+    assert reader.stamp(engine_key(world, follower), Effects()) == log.term
+    log.demote()
+    assert reader.stamp(engine_key(world, follower), Effects()) is None
+
+
+@pytest.mark.parametrize("doubt", [None, "learner", "behind", "expired"])
+def test_replica_serves_a_part_of_a_confirmed_scan_only_while_its_data_is_current(doubt):
+    """Only the leader may report an expired value as absent, after it has committed the removal."""
+    world, (leader, follower, _) = one_group()
+    world.ask(leader, "put", key=b"k", value=b"new", ttl_ms=60_000)
+    world.time.run(1)
+    log = group_at(world, follower).log
+    if doubt == "learner":
+        log.demote()
+    read_index = ReadIndex(log.applied_index + (doubt == "behind"), 1 << 60 if doubt == "expired" else 0, 0.0)
+    request = Gets(world.keyspace.space, 0, 1000, [engine_key(world, follower)])
+    results = world.nodes[follower].modes["cp"]._read_index_reads.read_confirmed(request, read_index, 0.0)
+    assert (results and results[0][1]) == (None if doubt else [b"new"])

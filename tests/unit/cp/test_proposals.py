@@ -1,0 +1,133 @@
+"""A leader evaluates each write on the records that its log, including the writes before it, produces."""
+
+from itertools import product
+from types import SimpleNamespace
+
+import pytest
+
+from kvbus.consensus.messages import AppendEntries
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.transaction import Transaction, Write
+from kvbus_modes.cp.raft import entries
+from kvbus_modes.cp.raft.receipts import ReceiptKeys
+from kvbus_modes.cp.requests.group_request import Load, Puts
+from kvbus_modes.cp.requests.proposals import ProposalBuilder
+from kvbus_modes.cp.requests.transactions import build_request
+from tests.unit.consensus.stepped_replica import leader_with_commit
+
+KEYSPACE, NOW_MS, NEVER = Keyspace(name="default", mode="cp"), 1_700_000_000_000, 0
+HEAD = KEYSPACE.engine_head(0)
+
+
+def puts(kind, key, value, ttl_ms=0):
+    return Puts(KEYSPACE.space, 0, 1000, kind, [HEAD + key], [value], [None], ttl_ms)
+
+
+def txn(writes=None, reads=(), once=None, retires_id=False):
+    writes = writes or {}
+    transaction = Transaction(sorted({*reads, *writes}), {}, writes, reads, once, retires_id)
+    return build_request(transaction, KEYSPACE, HEAD, 0, 1000)
+
+
+class Leader:
+    """A leader whose entries stay unapplied."""
+
+    def __init__(self):
+        self.replica, self.term = leader_with_commit()
+        limits = SimpleNamespace(transaction_bytes=1 << 20)
+        self.builder = ProposalBuilder(self.replica.engine, ReceiptKeys(1), lambda space: limits)
+
+    def propose(self, *requests, time_ms=NOW_MS):
+        """Propose requests that arrive together, and return the results that the leader has computed for them."""
+        pending = [SimpleNamespace(group_request=each, results=None) for each in requests]
+        self.replica.propose(*self.builder.build(pending, self.replica.group, time_ms)[0])
+        return [each.results for each in pending]
+
+    def records(self):
+        """Return the value and the expiry time that the log gives each key."""
+        log = self.replica.group.log
+        records = entries.apply(log.entries(1, log.last_index), 1, lambda keys: [None] * len(keys)).records
+        return {
+            key.removeprefix(HEAD): (*entries.read_record(record, 0)[1], entries.expiry_of(record))
+            for key, record in records.items()
+            if record
+        }
+
+
+def test_writes_that_arrive_together_have_the_effect_of_writes_that_arrive_one_by_one():
+    writes = [
+        puts("put", b"a", b"1", ttl_ms=50),
+        puts("put", b"b", b"2", ttl_ms=50),
+        puts("touch", b"a", None, ttl_ms=50),
+        puts("keep_ttl", b"a", b"3", ttl_ms=70),
+        txn({b"a": Write(b"4", 90, keep_ttl=True)}),
+        txn({b"a": Write(None), b"b": Write(b"5", 20), b"c": Write(b"6", 30)}, reads=[b"a"]),
+    ]
+
+    def values_read(results):
+        return [each and [values for _, values in each] for each in results]
+
+    for requests in product(writes, repeat=3):
+        together, apart = Leader(), Leader()
+        results = together.propose(*requests), [apart.propose(each)[0] for each in requests]
+        assert (together.records(), values_read(results[0])) == (apart.records(), values_read(results[1])), requests
+
+
+def test_transaction_reads_the_revision_that_an_earlier_one_of_its_step_has_written():
+    first, second, third = Leader().propose(*[txn({b"a": Write(b"1")}, reads=[b"a"])] * 3)
+    assert [second[0][0], third[0][0]] == [first[-1][0], second[-1][0]] == [2, 3]
+
+
+@pytest.mark.parametrize("write", [puts("keep_ttl", b"a", b"new", 70), txn({b"a": Write(b"new", 70, keep_ttl=True)})])
+@pytest.mark.parametrize(("age_ms", "expires_at_ms"), [(None, NOW_MS + 70), (49, NOW_MS + 1), (50, NOW_MS + 70)])
+def test_keep_ttl_gives_its_own_ttl_only_to_a_key_that_is_absent_or_has_expired(write, age_ms, expires_at_ms):
+    leader = Leader()
+    if age_ms:
+        leader.propose(puts("put", b"a", b"old", ttl_ms=50), time_ms=NOW_MS - age_ms)
+    leader.propose(write)
+    assert leader.records() == {b"a": (b"new", expires_at_ms)}
+
+
+def test_transaction_removes_a_key_that_it_has_found_expired():
+    """The key could otherwise reappear under a leader whose clock is behind."""
+    leader = Leader()
+    leader.propose(puts("put", b"a", b"old", ttl_ms=50), time_ms=NOW_MS - 50)
+    leader.propose(txn(reads=[b"a"]))
+    assert leader.records() == {}
+
+
+@pytest.mark.parametrize("expiries", [[NEVER, NEVER], [NOW_MS + 50, NEVER], [NOW_MS + 50, NOW_MS + 30]])
+def test_load_and_transaction_give_each_key_its_own_expiry_time(expiries):
+    load = Load(KEYSPACE.space, 0, 1000, [HEAD + b"a", HEAD + b"b"], [b"1", b"2"], expiries)
+    ttls = [each and each - NOW_MS for each in expiries]
+    for request in (load, txn({b"a": Write(b"1", ttls[0]), b"b": Write(b"2", ttls[1]), b"c": Write(None)})):
+        leader = Leader()
+        leader.propose(request)
+        assert leader.records() == {b"a": (b"1", expiries[0]), b"b": (b"2", expiries[1])}
+        (entry,) = leader.replica.group.log.entries(2, 2)
+        assert entries.decode(entry).expires_at_ms == min(filter(None, expiries), default=NEVER)
+        assert set(*entries.apply([entry], 2, None).outcomes) == {2}
+
+
+@pytest.mark.parametrize(("retires_id", "is_applied"), [(False, True), (True, False)])
+def test_transaction_without_writes_uses_up_its_id_only_if_it_retires_it(retires_id, is_applied):
+    leader = Leader()
+    leader.propose(txn(reads=[b"a"], once=b"id", retires_id=retires_id))
+    leader.propose(txn({b"a": Write(b"late")}, once=b"id"))
+    assert (b"a" in leader.records()) is is_applied
+
+
+def test_reelected_leader_does_not_see_its_entries_that_were_overwritten():
+    leader, read = Leader(), txn(reads=[b"a"])
+    leader.propose(puts("put", b"a", b"overwritten"))
+    assert leader.propose(read)[0][0][1] == [b"overwritten"]
+    kept = entries.change_of({HEAD + b"a": (b"kept", NEVER)}, NOW_MS).encode()
+    leader.replica.hear(1, AppendEntries(leader.term + 1, 1, leader.term, (leader.term + 1,), (kept,), 1))
+    leader.replica.commit()
+    leader.replica.leader_state()
+    assert leader.propose(read)[0][0][1] == [b"kept"]
+
+
+def test_entry_of_a_later_format_is_never_applied():
+    with pytest.raises(ValueError, match="version 5"):
+        entries.decode(b"\5" + entries.deletion([b"a"], NOW_MS)[1:])
