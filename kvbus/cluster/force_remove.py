@@ -83,13 +83,13 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
 
 
 def _directory_report(
-    voter: str, has_lost: bool, is_emptied: bool, is_unconfirmed: bool, groups: Sequence[Sequence[int]]
+    directory_id: str, has_lost: bool, is_emptied: bool, is_unconfirmed: bool, groups: Sequence[Sequence[int]]
 ) -> DirectoryReport:
     remains = {
         int(group): Remains(bool(is_learner), bool(lost), bool(has_data), *map(int, numbers))
         for group, is_learner, lost, has_data, *numbers in groups
     }
-    return DirectoryReport(str(voter), bool(has_lost), bool(is_emptied), bool(is_unconfirmed), remains)
+    return DirectoryReport(str(directory_id), bool(has_lost), bool(is_emptied), bool(is_unconfirmed), remains)
 
 
 def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:

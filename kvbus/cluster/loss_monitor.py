@@ -25,8 +25,8 @@ from kvbus.errors import BadRequest
 from kvbus.ports.mode import Mode, ModeContext
 
 _POLL_SECONDS = 0.5
-_UNCONFIRMED_SECONDS = 5.0
-"""How long an emptied node waits to hear whether an owner with a new directory has been emptied too."""
+_WAIT_SECONDS = 5.0
+"""How long a node waits for a member to learn of its own loss, from a further peer or from a newer topology."""
 
 
 class Directory(NamedTuple):
@@ -34,6 +34,7 @@ class Directory(NamedTuple):
 
     Attributes:
         voter: The directory's voter id.
+        history_start: Returns the incarnation in which the directory's latest loss was noticed, or an earlier one.
         is_new: No member had accepted the directory when the process started.
         had_met_founders: The directory had met all founding members when the process started.
         has_gone_back: Returns whether the directory is known to lack writes that it once had.
@@ -41,6 +42,7 @@ class Directory(NamedTuple):
     """
 
     voter: str
+    history_start: Callable[[], int]
     is_new: bool
     had_met_founders: bool
     has_gone_back: Callable[[], bool]
@@ -72,7 +74,7 @@ class LossMonitor:
         self.poll_at = inf
         # The time at which the current series of exchanges began, and the time of its latest exchange.
         self._began_at = self._polled_at = 0.0
-        # The partitions whose loss this emptied node may forget.
+        # The partitions whose loss this node may forget.
         self._accounted: set[int] = set()
 
     # ── reports ──
@@ -86,13 +88,12 @@ class LossMonitor:
             for group, remains in mode.remains().items()
         }
         return DirectoryReport(
-            self._directory.voter, self._has_lost(), self._is_emptied(), self._is_unconfirmed(), groups
+            self._directory_id(), self._has_lost(), self._is_emptied(), self._is_unconfirmed(), groups
         )
 
     def record_report(self, peer: NodeIndex, epoch: int, report: DirectoryReport) -> None:
         """Record a report that a peer has made under the topology ``epoch``."""
-        has_waited = self._polled_at >= self._began_at + _UNCONFIRMED_SECONDS
-        self._reports[peer] = epoch, report._replace(is_unconfirmed=False) if has_waited else report
+        self._reports[peer] = epoch, report._replace(is_unconfirmed=False) if self._has_waited() else report
 
     def forget(self, peer: NodeIndex) -> None:
         """Discard the report of a peer whose link has changed, since it may have restarted with other data."""
@@ -108,7 +109,7 @@ class LossMonitor:
             self._reports.clear()
             self._began_at = now
         self._polled_at, self.poll_at = now, now + _POLL_SECONDS
-        if self._is_emptied():
+        if self._has_lost():
             self._account_for_partitions()
         return True
 
@@ -118,9 +119,15 @@ class LossMonitor:
             remains.has_lost or self._is_lost(group) or (remains.is_learner and losses.consents)
             for group, remains in report.groups.items()
         )
-        has_lost_partitions = self._me in losses.emptied or (report.is_emptied and self._has_leaderless_keyspaces())
+        has_lost_partitions = self._me in losses.emptied or (report.has_lost and self._has_leaderless_keyspaces())
         is_needed = has_waiting_replica or has_lost_partitions or self._readiness.is_adopting()
         return is_needed and self._is_supported()
+
+    def _has_waited(self) -> bool:
+        return self._polled_at >= self._began_at + _WAIT_SECONDS
+
+    def _directory_id(self) -> str:
+        return f"{self._directory.voter}/{self._directory.history_start()}"
 
     def _has_lost(self) -> bool:
         # A node of a new cluster is also told to rebuild if it crashes before it has stored its admission.
@@ -146,7 +153,7 @@ class LossMonitor:
     def _is_decided(self, group: int) -> bool:
         """Return whether the group's latest loss includes this data directory."""
         loss = self._topology.state.losses.groups.get(group)
-        return loss is not None and loss.directories.get(self._me) == self._directory.voter
+        return loss is not None and loss.directories.get(self._me) == self._directory_id()
 
     def _current_reports(self, own: DirectoryReport) -> dict[NodeIndex, DirectoryReport]:
         """Return the reports that were made under this node's topology."""
@@ -175,12 +182,12 @@ class LossMonitor:
             return remains.last_index > 0 or not self._is_unconfirmed()
         if self.poll_at == inf:
             return False
-        own = DirectoryReport(self._directory.voter, self._has_lost(), False, False, {group: remains})
+        own = DirectoryReport(self._directory_id(), self._has_lost(), False, False, {group: remains})
         return self._evidence(group, self._current_reports(own)).keeps_committed_entries()
 
     def may_end_rebuild(self) -> bool:
         """Return whether every partition that this node has lost has a majority elsewhere, or is on record."""
-        if not (self._is_emptied() and self._has_leaderless_keyspaces() and self._is_supported()):
+        if not (self._has_lost() and self._has_leaderless_keyspaces() and self._is_supported()):
             return True
         self._account_for_partitions()
         return all(each in self._accounted for each, owners in enumerate(self._topology.owners) if self._me in owners)
@@ -236,7 +243,7 @@ class LossMonitor:
         partitions = losses.partitions.union(losses.weakened, groups)
         if not partitions:
             return document
-        return loss_rules.with_consent(document.next(), partitions, [*self._lost_ids(), *_recorded_ids(losses)])
+        return loss_rules.with_consent(document.next(), partitions, self._lost_ids())
 
     def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
         """Apply a removal with ``--force``, which is a consent to the losses of the removed members' partitions."""
@@ -255,23 +262,15 @@ class LossMonitor:
         after = finish(document)
         if after is document or not self._is_supported():
             return after
-        if any(node != self._me and node not in self._reports for node in document.current_members()):
+        reports = self._reports if self._has_waited() else self._current_reports(self.report())
+        if any(node != self._me and node not in reports for node in document.current_members()):
             return None
-        voter_ids = [self._directory.voter, *(report.voter for _, report in self._reports.values())]
-        return loss_rules.with_consent(after, range(len(document.owners)), voter_ids, is_adoption=True)
+        directory_ids = [self._directory_id(), *(report.directory_id for _, report in self._reports.values())]
+        return loss_rules.with_consent(after, range(len(document.owners)), directory_ids, is_adoption=True)
 
     def _lost_ids(self) -> list[str]:
         reports = [self.report(), *(report for _, report in self._reports.values())]
-        return [report.voter for report in reports if report.has_lost]
-
-
-def _recorded_ids(losses: Losses) -> list[str]:
-    lost = [losses.groups[group].directories for group in losses.groups_with(Outcome.LOST)]
-    return list(
-        dict.fromkeys(
-            voter for directories in (losses.emptied, losses.weakened_by, *lost) for voter in directories.values()
-        )
-    )
+        return [report.directory_id for report in reports if report.has_lost]
 
 
 def trace_losses(before: Document, after: Document, out: Effects) -> None:

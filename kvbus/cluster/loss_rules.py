@@ -16,7 +16,7 @@ No owner can get the newest entry that is known.       The topology records ``LO
 The first volume that returns to a lost group may be one that was behind. The group therefore waits for a majority of
 its volumes, which together hold every committed entry.
 
-A partition without a Raft group keeps serving when a majority or all of its owners are emptied. Its loss is only
+A partition without a Raft group keeps serving when a majority or all of its owners have lost data. Its loss is only
 recorded, so that the operator is told and a volume that returns keeps its records.
 
 Source: PEER_PROTOCOL.md, "Lost data".
@@ -48,14 +48,14 @@ class DirectoryReport(NamedTuple):
     """A member's report on what its data directory has lost.
 
     Attributes:
-        voter: The directory's voter id.
+        directory_id: The directory's voter id, a slash, and the incarnation in which its latest loss was noticed.
         has_lost: The directory is known to be emptied or restored, and has not been rebuilt yet.
         is_emptied: The directory has lost its data, and began without any.
         is_unconfirmed: The directory may be new, and a member that it has not met could know of an earlier one.
         groups: The member's replica of each Raft group that no owner leads.
     """
 
-    voter: str
+    directory_id: str
     has_lost: bool
     is_emptied: bool
     is_unconfirmed: bool
@@ -104,8 +104,10 @@ class GroupEvidence:
             outcome = Outcome.ACCEPTED
         if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
             return None
+        # A decision that no remaining entry follows is replaced by this one.
+        earlier = tuple(each for each in _continuations(previous) if outcome is Outcome.LOST or each[0] <= kept[0])
         term = max(0 if previous is None else previous.term, *(each.term for each in self._replicas))
-        return GroupLoss(outcome, epoch, self._lost_directories(), term + _TERM_GAP, kept)
+        return GroupLoss(outcome, epoch, self._lost_directories(), term + _TERM_GAP, kept, earlier)
 
     def is_restored(self) -> bool:
         """Return whether the loss is part of an adoption, which has already raised the revisions."""
@@ -143,27 +145,45 @@ class GroupEvidence:
         replicas = {
             node: report.groups[self.group]
             for node, report in self.reports.items()
-            if loss.directories.get(node) != report.voter
+            if loss.directories.get(node) != report.directory_id
         }
         count = sum(each.last_index > 0 if node in witnesses else each.has_data for node, each in replicas.items())
         return 2 * count > self.size
 
     def _lost_directories(self) -> dict[NodeIndex, str]:
-        return {node: report.voter for node, report in self.reports.items() if report.groups[self.group].has_lost}
+        return {
+            node: report.directory_id for node, report in self.reports.items() if report.groups[self.group].has_lost
+        }
 
     def _consent(self) -> Consent | None:
         previous = self.losses.groups.get(self.group)
         lost_in = previous.epoch if previous is not None and previous.outcome is Outcome.LOST else 0
-        return _find_consent(self.losses, self.group, self.reports.values(), after_epoch=lost_in)
+        consent = _find_consent(self.losses, self.group, self.reports.values(), after_epoch=lost_in)
+        # Only a force-removal also covers the replicas that lack entries because they replace the removed ones.
+        is_covered = consent is not None and all(
+            each in consent.directory_ids for each in self._lost_directories().values()
+        )
+        return None if consent is not None and consent.is_adoption and not is_covered else consent
+
+
+def _continuations(loss: GroupLoss | None) -> tuple[tuple[int, tuple[int, int]], ...]:
+    """Return the term and the kept position of each decision by which a group has continued."""
+    if loss is None:
+        return ()
+    return loss.earlier if loss.outcome is Outcome.LOST else (*loss.earlier, (loss.term, loss.position))
 
 
 def _find_consent(
     losses: Losses, partition: int, reports: Iterable[DirectoryReport], after_epoch: int = 0
 ) -> Consent | None:
     """Return the latest consent that covers ``partition`` and every directory in ``reports`` that has lost data."""
-    voter_ids = {report.voter for report in reports if report.has_lost}
+    directory_ids = {report.directory_id for report in reports if report.has_lost}
     for consent in reversed(losses.consents):
-        if consent.epoch > after_epoch and partition in consent.partitions and voter_ids.issubset(consent.voter_ids):
+        if (
+            consent.epoch > after_epoch
+            and partition in consent.partitions
+            and directory_ids.issubset(consent.directory_ids)
+        ):
             return consent
     return None
 
@@ -183,22 +203,22 @@ def _replicas(document: Document, partition: int) -> list[list[NodeIndex]]:
     return [[owner, *source] if move is not None and owner == move.target else [owner] for owner in owners]
 
 
-def _has_lost_majority(document: Document, partition: int, is_emptied: Callable[[NodeIndex], bool]) -> bool:
-    """Return whether a majority of a partition's replicas is emptied, or all that force-removals have left."""
-    emptied = [all(map(is_emptied, nodes)) for nodes in _replicas(document, partition)]
-    return any(emptied) and (all(emptied) or 2 * sum(emptied) > len(document.owners[partition]))
+def _has_lost_majority(document: Document, partition: int, has_lost: Callable[[NodeIndex], bool]) -> bool:
+    """Return whether a majority of a partition's replicas has lost data, or all that force-removals have left."""
+    are_lost = [all(map(has_lost, nodes)) for nodes in _replicas(document, partition)]
+    return any(are_lost) and (all(are_lost) or 2 * sum(are_lost) > len(document.owners[partition]))
 
 
 def is_accounted_for(document: Document, partition: int, node: NodeIndex, reports: Reports, diverged: NodeMask) -> bool:
-    """Return whether the emptied ``node`` may forget its loss of a partition without a Raft group.
+    """Return whether ``node`` may forget its loss of a partition without a Raft group.
 
-    Its directory is no longer known as emptied once it has been rebuilt, even if it was rebuilt from other empty ones.
+    The loss is no longer known once the directory has been rebuilt, even if its sources had lost their data too.
     The ``diverged`` members send no reports, but they have their data.
     """
     losses, nodes = document.losses, holders(document, partition)
     if partition in losses.partitions:
-        return losses.emptied.get(node) == reports[node].voter
-    if partition in losses.weakened and losses.weakened_by.get(node) == reports[node].voter:
+        return not reports[node].is_emptied or losses.emptied.get(node) == reports[node].directory_id
+    if partition in losses.weakened and losses.weakened_by.get(node) == reports[node].directory_id:
         return True
     if mask_of(nodes) & diverged or _find_consent(
         losses, partition, [reports[each] for each in nodes if each in reports]
@@ -207,52 +227,56 @@ def is_accounted_for(document: Document, partition: int, node: NodeIndex, report
     return not _has_lost_majority(
         document,
         partition,
-        lambda each: each not in reports or reports[each].is_emptied or reports[each].is_unconfirmed,
+        lambda each: each not in reports or reports[each].has_lost or reports[each].is_unconfirmed,
     )
 
 
 def with_emptied_partitions(document: Document, reports: Reports) -> Losses:
-    """Return the losses with the partitions whose owners are emptied, and without those whose volumes are all back."""
-    losses, found = document.losses, _newly_emptied(document, reports)
-    emptied = {node: report.voter for node, report in reports.items() if report.is_emptied}
+    """Add the partitions whose owners have lost data to the losses, and remove those whose volumes are back."""
+    losses, found = document.losses, _newly_lost(document, reports)
+    emptied = {node: report.directory_id for node, report in reports.items() if report.is_emptied}
 
     def is_back(node: NodeIndex) -> bool:
         report = reports.get(node)
-        return report is not None and not report.has_lost and losses.emptied.get(node, report.voter) != report.voter
+        if report is None or report.has_lost or node not in losses.emptied:
+            return False
+        # Only another volume has another voter id.
+        return losses.emptied[node].partition("/")[0] != report.directory_id.partition("/")[0]
 
     lost = [each for each in sorted(losses.partitions) if not all(map(is_back, holders(document, each)))]
     lost += [each for each in found if all(node in emptied for node in holders(document, each))]
     weakened = [each for each in found if each not in lost]
+    outdated = {node: report.directory_id for node, report in reports.items() if report.has_lost}
     return replace(
         losses,
         partitions=frozenset(lost),
         emptied=_among_holders({**losses.emptied, **emptied}, document, lost),
         weakened=losses.weakened.union(weakened),
-        weakened_by={**losses.weakened_by, **_among_holders(emptied, document, weakened)},
+        weakened_by={**losses.weakened_by, **_among_holders(outdated, document, weakened)},
         epoch=document.epoch + 1 if found else losses.epoch,
     )
 
 
-def _newly_emptied(document: Document, reports: Reports) -> list[int]:
+def _newly_lost(document: Document, reports: Reports) -> list[int]:
     """Return the partitions whose holders have all reported a loss of the majority that is not on record yet."""
     losses, found = document.losses, list[int]()
     for partition in range(len(document.owners)):
         nodes = holders(document, partition)
         if partition in losses.partitions or any(node not in reports for node in nodes):
             continue
-        if any(reports[node].is_unconfirmed and not reports[node].is_emptied for node in nodes):
+        if any(reports[node].is_unconfirmed and not reports[node].has_lost for node in nodes):
             continue
-        emptied = {node: reports[node].voter for node in nodes if reports[node].is_emptied}
-        is_known = partition in losses.weakened and emptied.items() <= losses.weakened_by.items()
+        lost = {node: reports[node].directory_id for node in nodes if reports[node].has_lost}
+        is_known = partition in losses.weakened and lost.items() <= losses.weakened_by.items()
         is_accepted = _find_consent(losses, partition, [reports[node] for node in nodes]) is not None
-        if _has_lost_majority(document, partition, emptied.__contains__) and not (is_known or is_accepted):
+        if _has_lost_majority(document, partition, lost.__contains__) and not (is_known or is_accepted):
             found.append(partition)
     return found
 
 
 def _among_holders(directories: LostDirectories, document: Document, partitions: Iterable[int]) -> LostDirectories:
     nodes = mask_of([node for partition in partitions for node in holders(document, partition)])
-    return {node: voter for node, voter in directories.items() if nodes >> node & 1}
+    return {node: directory_id for node, directory_id in directories.items() if nodes >> node & 1}
 
 
 def record(document: Document, losses: Losses, raised: Iterable[Keyspace], now_ms: int) -> Document:
@@ -268,10 +292,10 @@ def record(document: Document, losses: Losses, raised: Iterable[Keyspace], now_m
 
 
 def with_consent(
-    document: Document, partitions: Iterable[int], voter_ids: Iterable[str], *, is_adoption: bool = False
+    document: Document, partitions: Iterable[int], directory_ids: Iterable[str], *, is_adoption: bool = False
 ) -> Document:
     """Return ``document`` with a consent to the losses of ``partitions``. The epoch is unchanged."""
-    losses, consent = document.losses, Consent(document.epoch, frozenset(partitions), tuple(voter_ids), is_adoption)
+    losses, consent = document.losses, Consent(document.epoch, frozenset(partitions), tuple(directory_ids), is_adoption)
     lost, weakened = losses.partitions - consent.partitions, losses.weakened - consent.partitions
     groups = {
         group: loss._replace(outcome=Outcome.ACCEPTED)

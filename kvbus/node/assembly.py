@@ -369,6 +369,14 @@ def assemble(
     def is_history_confirmed() -> bool:
         return rollbacks.is_confirmed_by(topology.names(topology.member_mask & ~(1 << me)))
 
+    def history_start() -> int:
+        # The engine can notice a loss that neither the node's history nor its peers reveal.
+        return (
+            identity.incarnation
+            if engine.raft_log.lost_votes or not rollbacks.starts
+            else rollbacks.starts[0].incarnation
+        )
+
     def all_support(feature: str) -> bool:
         # The gate and the clock are created after the modes, which call these functions only in their steps.
         return feature_gate.all_have(feature)
@@ -431,6 +439,7 @@ def assemble(
     wait_queue = PerKeyWaitQueue(config.limits.pending_ops, metrics)
     directory = Directory(
         voter=paxos_state.voter,
+        history_start=history_start,
         is_new=not identity.joined,
         had_met_founders=identity.has_met_founders,
         has_gone_back=lambda: rollbacks.loss != "",

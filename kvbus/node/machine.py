@@ -522,19 +522,13 @@ class Node:
             requests = self._wait_queue.release(out.replies[count:], tick.now)
 
     def _is_rebuilt_durably(self, tick: Tick) -> bool:
-        """Return whether the rebuild is complete, and a power failure can no longer undo any part of it."""
+        """Return whether the rebuild is complete and durable, and the cluster has recorded what it could not repair."""
         if tick.append_failed or not self._readiness.has_current_topology():
             self._rebuilt_lsns = {}
             return False
-        complete = [name for name in self.modes if not self._is_incomplete(name) and self._is_accounted_for(name)]
+        complete = [name for name in self.modes if not self._is_incomplete(name)]
         self._rebuilt_lsns = {name: self._rebuilt_lsns.get(name, self.engine.applied_lsn) for name in complete}
-        return not any(map(self.mode_lacks_data, self.modes))
-
-    def _is_accounted_for(self, mode: str) -> bool:
-        """Return whether the rebuild of a mode can end without hiding a loss. Raft replicas stay learners instead."""
-        if mode in self._rebuilt_lsns or self.capabilities[mode].uses_raft_groups:
-            return True
-        return self._membership.loss_monitor.may_end_rebuild()
+        return not any(map(self.mode_lacks_data, self.modes)) and self._membership.loss_monitor.may_end_rebuild()
 
     @property
     def starting(self) -> bool:

@@ -1,8 +1,9 @@
 """The part of a topology document that records lost data, and the operator's consent to continue without it.
 
 A cluster that has never lost a majority of any partition's replicas has no such records.
-:mod:`kvbus.cluster.loss_rules` decides them. They name a data directory by its *voter id*, which changes whenever the
-directory is emptied or restored. A record therefore never applies to a later loss of the same member.
+:mod:`kvbus.cluster.loss_rules` decides them. They name a data directory by a *directory id*, which changes whenever the
+directory is emptied, is restored or loses the end of its log. A record therefore never applies to a later loss of the
+same member.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple
 from kvbus.core.types import NodeIndex
 
 LostDirectories = Mapping[NodeIndex, str]
-"""Maps each member that has lost its replica to the voter id of its current data directory."""
+"""Maps each member that has lost its replica to the id of its current data directory."""
 
 
 class Outcome(StrEnum):
@@ -41,6 +42,7 @@ class GroupLoss(NamedTuple):
         epoch: The epoch in which the outcome was decided.
         term: The lowest term of the entries that the group appends when it continues. All earlier terms are lower.
         position: The term and the index of the last entry that the group has kept.
+        earlier: ``term`` and ``position`` of the earlier losses after which the group has continued, oldest first.
     """
 
     outcome: Outcome
@@ -48,6 +50,7 @@ class GroupLoss(NamedTuple):
     directories: LostDirectories
     term: int = 0
     position: tuple[int, int] = (0, 0)
+    earlier: tuple[tuple[int, tuple[int, int]], ...] = ()
 
 
 class Consent(NamedTuple):
@@ -55,13 +58,13 @@ class Consent(NamedTuple):
 
     Attributes:
         epoch: The epoch in which the consent was given.
-        voter_ids: The ids of those directories.
+        directory_ids: The ids of those directories.
         is_adoption: The consent is that of ``kvbus adopt``, which has already raised the revisions.
     """
 
     epoch: int
     partitions: frozenset[int]
-    voter_ids: tuple[str, ...]
+    directory_ids: tuple[str, ...]
     is_adoption: bool = False
 
 
@@ -74,7 +77,7 @@ class Losses:
         partitions: The partitions whose replicas in keyspaces without Raft groups are all lost. They keep serving.
         emptied: The owners of ``partitions``.
         weakened: The partitions that have lost only a majority of those replicas, and may therefore lack writes.
-        weakened_by: The owners of ``weakened`` that were emptied.
+        weakened_by: The owners of ``weakened`` that had lost data.
         consents: The latest consents, oldest first.
         epoch: The last epoch in which a loss was found, whatever its outcome, or 0. A backup from an earlier epoch may
             hold data that the cluster no longer has.
@@ -96,7 +99,7 @@ class Losses:
         """Return the JSON form."""
         return {
             "groups": [
-                [group, loss.outcome, loss.epoch, sorted(loss.directories.items()), loss.term, *loss.position]
+                [group, loss.outcome, loss.epoch, sorted(loss.directories.items()), *loss[3:]]
                 for group, loss in sorted(self.groups.items())
             ],
             "partitions": _to_hex(self.partitions),
@@ -116,16 +119,23 @@ class Losses:
         """
         return cls(
             groups={
-                group: GroupLoss(Outcome(outcome), epoch, dict(directories), term, (last_term, last_index))
-                for group, outcome, epoch, directories, term, last_term, last_index in fields["groups"]
+                group: GroupLoss(
+                    Outcome(outcome),
+                    epoch,
+                    dict(directories),
+                    term,
+                    tuple(position),
+                    tuple((since, tuple(kept)) for since, kept in earlier),
+                )
+                for group, outcome, epoch, directories, term, position, earlier in fields["groups"]
             },
             partitions=_from_hex(fields["partitions"]),
             emptied=dict(fields["emptied"]),
             weakened=_from_hex(fields["weakened"]),
             weakened_by=dict(fields["weakened_by"]),
             consents=tuple(
-                Consent(epoch, _from_hex(partitions), tuple(voter_ids), is_adoption)
-                for epoch, partitions, voter_ids, is_adoption in fields["consents"]
+                Consent(epoch, _from_hex(partitions), tuple(directory_ids), is_adoption)
+                for epoch, partitions, directory_ids, is_adoption in fields["consents"]
             ),
             epoch=fields["epoch"],
         )

@@ -7,6 +7,7 @@ from kvbus.core.topology.losses import NO_LOSSES, Outcome
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
+from tests.sim.log_tails import lose_tail
 from tests.sim.lost_data_table import (
     ABSENT,
     ACCEPT,
@@ -16,6 +17,7 @@ from tests.sim.lost_data_table import (
     OWNERS,
     RETURN,
     ROLLED_BACK,
+    TRIMMED_WRITES,
     WITNESS,
     Cluster,
     case_id,
@@ -148,8 +150,7 @@ def test_consent_does_not_cover_the_next_loss(layout):
         assert cluster.loss.outcome is Outcome.LOST
 
 
-def test_consent_of_an_adoption_ends_with_it():
-    cluster = Cluster(WITNESS)
+def adopt(cluster):
     world = cluster.world
     for name in world.names:
         world.kill(name)
@@ -157,10 +158,58 @@ def test_consent_of_an_adoption_ends_with_it():
     for name in world.names:
         world.start(name)
     await_ready(world)
+
+
+def test_consent_of_an_adoption_ends_with_it():
+    cluster = Cluster(WITNESS)
+    adopt(cluster)
     assert cluster.write()
     assert cluster.loss is None
-    start_empty(world, cluster.owners)
+    start_empty(cluster.world, cluster.owners)
     assert cluster.loss.outcome is Outcome.LOST
+
+
+def rebuild_from_one_owner(cluster):
+    survivor, *others = cluster.owners
+    cluster.world.kill(survivor)
+    volumes = start_empty(cluster.world, others)
+    cluster.world.start(survivor)
+    await_ready(cluster.world)
+    return volumes
+
+
+@pytest.mark.parametrize("remedy", [adopt, rebuild_from_one_owner])
+def test_earlier_remedy_does_not_cover_the_loss_of_two_log_tails(remedy):
+    cluster = Cluster()
+    assert cluster.write()
+    remedy(cluster)
+    survivor, *others = cluster.owners
+    cluster.world.kill(survivor)
+    cluster.run()
+    assert cluster.write(5)
+    # The fourth member must have seen the positions that are lost.
+    cluster.world.timeline.run(3)
+    for name in others:
+        lose_tail(cluster.world, name, 0.5, flushes=False)
+    cluster.world.start(survivor)
+    cluster.run()
+    assert cluster.missing() != set()
+    assert cluster.loss.outcome is Outcome.INCOMPLETE
+    assert cluster.write()
+
+
+def test_volume_from_before_two_losses_keeps_its_writes():
+    cluster = Cluster()
+    cluster.world.kill(cluster.owners[0])
+    cluster.run()
+    assert cluster.write(3)
+    name, volume = rebuild_from_one_owner(cluster).popitem()
+    assert cluster.write(TRIMMED_WRITES)
+    rebuild_from_one_owner(cluster)
+    assert cluster.write(TRIMMED_WRITES)
+    cluster.start_on(name, volume)
+    cluster.run()
+    assert cluster.is_diverged(name)
 
 
 def test_consent_is_refused_for_a_loss_that_the_operator_has_not_seen():
@@ -261,7 +310,7 @@ def test_volumes_of_an_emptied_majority_bring_back_the_ap_writes_that_the_surviv
     world.timeline.run(5)
     volumes = start_empty(world, ["n1", "n2"])
     world.start("n3")
-    await_ready(world)
+    world.timeline.run(5)
     assert losses_of(world, "n3").weakened == {0, 1}
     assert "writes_may_be_lost" in {event for _, name, event, _ in world.trace.events if name == "n3"}
     for name, volume in volumes.items():
@@ -269,6 +318,45 @@ def test_volumes_of_an_emptied_majority_bring_back_the_ap_writes_that_the_surviv
         world.roll_back(name, volume)
         world.timeline.run(8)
     assert read(world, "n3", [b"missed"]) == [[b"kept"]]
+
+
+def test_volumes_of_rolled_back_ap_owners_bring_back_the_later_writes():
+    world, owners, survivor, _ = two_copysets("ap")
+    images = {name: world.take_image(name) for name in owners}
+    world.client(survivor).put(KEYS[0], b"later")
+    world.timeline.run(5)
+    volumes = {name: world.take_image(name) for name in owners}
+    for name, image in images.items():
+        world.roll_back(name, image)
+    world.timeline.run(8)
+    assert losses_of(world, survivor).weakened
+    for name, volume in volumes.items():
+        world.skip_directory_wait()
+        world.roll_back(name, volume)
+        world.timeline.run(8)
+    assert read(world, survivor, KEYS[:1]) == [[b"later"]]
+
+
+def test_image_from_after_a_rebuild_from_one_ap_owner_brings_back_no_deleted_key():
+    world = settled_world(3, partitions=2, tombstone_grace_seconds=4, run_seconds=1)
+    start_empty(world, ["n1", "n2"])
+    assert losses_of(world, "n3").weakened
+    world.client("n3").put(b"deleted", b"")
+    world.timeline.run(3)
+    image = world.take_image("n1")
+    world.client("n3").delete(b"deleted")
+    world.timeline.run(40)
+    world.roll_back("n1", image)
+    world.timeline.run(15)
+    assert read(world, "n1", [b"deleted"]) == [[]]
+
+
+def test_ap_owners_that_are_rebuilt_from_one_become_ready_while_another_member_is_down():
+    world = settled_world(4, partitions=1, run_seconds=1)
+    _, *emptied = owners = world.owners("default", b"")
+    world.kill(min({*world.names} - {*owners}))
+    start_empty(world, emptied)
+    assert all(world.processes[name].node.is_ready() for name in owners)
 
 
 def test_ap_loss_is_found_if_the_emptied_owners_start_first():

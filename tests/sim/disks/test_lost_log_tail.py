@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from kvbus.sim.world import World
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 from kvbus_modes.cp.rebalancing.target import TransferTarget
-from kvbus_storage.log.format import HEADER_BYTES
+from tests.sim.log_tails import lose_tail
 from tests.sim.rebalancing import (
     VALUES,
     assert_readable,
     assert_replicas_have,
     cluster,
     finish,
-    flush,
     leave,
     replicas_of,
     roles,
@@ -24,18 +22,6 @@ from tests.sim.rebalancing import (
 from tests.sim.restarts import restart
 
 NEWER = {key: value[::-1] for key, value in list(VALUES.items())[:50]}
-
-
-def lose_tail(world: World, name: str, kept: float, *, flushes: bool = True) -> None:
-    """Restart a node with only the fraction ``kept`` of the log records that it wrote since its last flush."""
-    if flushes:
-        flush(world, name)
-    world.kill(name)
-    files = world.processes[name].disk.files
-    # The newest segment may be a blank spare. A node that has only loaded tables has no segment.
-    for path in sorted(path for path in files if path.startswith("log-0") and any(files[path].data))[-1:]:
-        files[path].shorten(HEADER_BYTES + int((len(files[path].data.rstrip(b"\0")) - HEADER_BYTES) * kept))
-    world.start(name)
 
 
 @pytest.mark.parametrize("phase", ["copying", "taking over", "taken over"])

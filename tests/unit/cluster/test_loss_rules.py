@@ -41,7 +41,7 @@ def witness(first_index):
 
 
 def evidence(replicas, losses=NO_LOSSES, size=None):
-    """The directory of member N has the voter id ``vN``, and has lost data if its replica has."""
+    """The directory of member N has the id ``vN``, and has lost data if its replica has."""
     reports = {
         node: DirectoryReport(f"v{node}", each.has_lost, False, False, {0: each}) for node, each in enumerate(replicas)
     }
@@ -57,12 +57,12 @@ def outcome(*arguments, **options):
     return loss and loss.outcome
 
 
-def recorded(outcome, voter_ids, term=1000):
-    return Losses(groups={0: GroupLoss(outcome, 5, dict(enumerate(voter_ids)), term)})
+def recorded(outcome, directory_ids, term=1000):
+    return Losses(groups={0: GroupLoss(outcome, 5, dict(enumerate(directory_ids)), term)})
 
 
-def consent(*voter_ids, epoch=6, partition=0, is_adoption=False):
-    return (Consent(epoch, frozenset({partition}), voter_ids, is_adoption),)
+def consent(*directory_ids, epoch=6, partition=0, is_adoption=False):
+    return (Consent(epoch, frozenset({partition}), directory_ids, is_adoption),)
 
 
 @pytest.mark.parametrize(
@@ -170,6 +170,28 @@ def test_group_that_a_force_removal_has_shrunk_needs_a_decision(is_adoption, exp
     assert outcome([INTACT, BEHIND], losses) is None
 
 
+@pytest.mark.parametrize(("is_adoption", "expected"), [(False, ACCEPTED), (True, INCOMPLETE)])
+def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_list(is_adoption, expected):
+    group = evidence([EMPTIED, EMPTIED, INTACT], Losses(consents=consent("other", is_adoption=is_adoption)))
+    intact_directories = {node: report._replace(has_lost=False) for node, report in group.reports.items()}
+    assert replace(group, reports=intact_directories).decide(EPOCH, (), has_keyspaces=True).outcome is expected
+
+
+@pytest.mark.parametrize(
+    ("replicas", "earlier"),
+    [
+        ([EMPTIED, EMPTIED, replica(200, term=1001)], ((1000, (0, 0)),)),
+        ([EMPTIED, EMPTIED, EMPTIED], ((1000, (0, 0)),)),
+        ([EMPTIED, EMPTIED, INTACT], ()),
+    ],
+    ids=["continued", "lost", "never acted on"],
+)
+def test_decision_remembers_where_the_group_has_continued_before(replicas, earlier):
+    loss = decide(replicas, recorded(INCOMPLETE, "ab"))
+    assert loss.earlier == earlier
+    assert decode_document(document(Losses(groups={0: loss})).encode()).losses.groups == {0: loss}
+
+
 def test_group_without_keyspaces_needs_no_consent():
     assert outcome([EMPTIED] * 3, has_keyspaces=False) is ACCEPTED
 
@@ -192,8 +214,8 @@ def directories(*states):
     }
 
 
-def lost_partition(*voter_ids):
-    return Losses(partitions=frozenset({0}), emptied=dict(enumerate(voter_ids)), epoch=1)
+def lost_partition(*directory_ids):
+    return Losses(partitions=frozenset({0}), emptied=dict(enumerate(directory_ids)), epoch=1)
 
 
 @pytest.mark.parametrize(
@@ -201,7 +223,6 @@ def lost_partition(*voter_ids):
     [
         ("emptied", True, False),
         ("intact", False, True),
-        ("restored", False, True),
         ("new", False, False),
         ("silent", False, False),
     ],
@@ -231,6 +252,12 @@ def test_partition_whose_majority_is_emptied_is_recorded_once_for_each_set_of_di
     assert with_consent(of_three(weakened), [0], []).losses.weakened == frozenset()
 
 
+def test_partition_whose_owners_are_restored_from_images_is_only_weakened():
+    losses = with_emptied_partitions(document(), directories("emptied", "restored"))
+    assert losses == Losses(weakened=frozenset({0}), weakened_by={0: "v0", 1: "v1"}, epoch=2)
+    assert is_accounted_for(document(lost_partition("a", "b")), 0, 1, directories("intact", "restored"), diverged=0)
+
+
 def test_source_of_a_move_and_a_diverged_owner_still_have_the_partition():
     moving = document(moves={0: Move(target=1, source=2, epoch=1)})
     assert with_emptied_partitions(moving, directories("emptied", "emptied", "intact")) == NO_LOSSES
@@ -252,6 +279,7 @@ def test_consent_covers_an_emptied_partition():
     [
         ("ab", "intact", True),
         (["a", "v1"], "intact", False),
+        (["a", "v1/3"], "intact", False),
         ("a", "intact", False),
         ("ab", "restored", False),
         ("ab", "silent", False),

@@ -8,8 +8,8 @@ writes that the node has coordinated since the rollback may have no other replic
 Each partition is handled in one of these ways:
 
 - If another owner is in doubt, because it is rebuilding, corrupt, force-removed or still receiving the partition, the
-  image may hold the last replica of a write. The node keeps its records. It also keeps them while the topology records
-  that a majority of the owners has been emptied.
+  image may hold the last replica of a write. The node keeps its records. It also keeps them if the topology records
+  that a majority of the owners has lost data since the image was taken.
 - Otherwise the node compares its replica with one owner's, and discards the stale versions of each key that differs.
   The result equals that of a rebuild from an empty directory, but the equal keys are not transferred.
 - If the node has the records only as hints, it discards all stale versions.
@@ -67,6 +67,7 @@ class StaleRecordFilter:
         self._background_tasks = background_tasks
         self._anti_entropy = anti_entropy
         self._has_begun = False
+        self._first_epoch = context.topology.epoch
 
     def begin_if_rolled_back(self, wall_ms: int) -> None:
         """Mark the old versions as stale if the node has gone back in time."""
@@ -123,14 +124,20 @@ class StaleRecordFilter:
             self._topology.member_mask & ~self._context.links.diverged_peers,
             self._other_owners(partition),
         )
-        losses = self._topology.state.losses
-        if not owners or partition in losses.partitions or partition in losses.weakened:
+        if not owners or self._may_predate_loss(partition):
             return True
         return any(
             not members >> owner & 1
             or (owner in complete and not (partition in complete[owner] and self._can_compare(owner)))
             for owner in owners
         )
+
+    def _may_predate_loss(self, partition: int) -> bool:
+        """Return whether the image may be from before a recorded loss of the partition."""
+        losses = self._topology.state.losses
+        # Until a peer accepts a copy, it has the topology of its image.
+        is_later_image = self._context.is_copy and self._first_epoch >= losses.epoch
+        return partition in losses.partitions or (partition in losses.weakened and not is_later_image)
 
     def _can_compare(self, owner: NodeIndex) -> bool:
         return self._context.peer_supports(owner, RANGE_REPAIR)

@@ -83,9 +83,10 @@ class LossGuard:
             return
         # Any majority has all committed entries, so a further volume can only add entries that were never committed.
         last = log.applied_index if loss.outcome is Outcome.RETURNED else log.last_index
-        if _has_writes_after(log, loss.position, last):
+        kept = next((position for term, position in loss.earlier if log.last_term < term), loss.position)
+        if _has_writes_after(log, kept, last):
             raise DivergenceError(f"Raft group {group_id} has continued without writes that this node has")
-        if (log.term_at(log.applied_index), log.applied_index) > loss.position:
+        if (log.term_at(log.applied_index), log.applied_index) > kept:
             # The replica has applied only the empty entries of later leaders, but Raft cannot take those back.
             log.clear()
             group.commit_index = 0

@@ -1,0 +1,81 @@
+"""Mutants of the rules for lost data. Each breaks one invariant of the table of fates."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvbus.cluster import loss_monitor, loss_rules
+from kvbus.cluster.loss_rules import GroupEvidence
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.losses import Losses, Outcome
+from kvbus_modes.cp.raft.loss_guard import LossGuard
+from tests.mutants.planting import Mutant, replace_function, replace_method
+
+_TABLE = "tests/sim/disks/test_lost_data_table.py::test_loss_is_neither_hidden_nor_made_worse"
+
+
+def late_volume_is_overwritten() -> None:
+    """A volume that returns after its group has continued discards the writes that only it has."""
+
+    def check_new_leader(self: LossGuard, group_id: int) -> None:
+        group, loss = self._groups[group_id], self._topology.state.losses.groups.get(group_id)
+        if loss is not None and 0 < group.log.last_term < loss.term <= group.log.term and group.log.learner_generation:
+            group.log.clear()
+            group.commit_index = 0
+
+    replace_method(LossGuard, "check_new_leader", check_new_leader)
+
+
+def first_volume_is_enough() -> None:
+    """A lost group continues as soon as one volume has returned."""
+    replace_method(GroupEvidence, "_has_majority_of_volumes", lambda self, loss, witnesses: True)
+
+
+def lost_group_starts_empty() -> None:
+    """A group without any data is treated like one that has a surviving minority."""
+    original = GroupEvidence._outcome
+
+    def outcome(*given: Any) -> Outcome | None:
+        result = original(*given)
+        return Outcome.INCOMPLETE if result is Outcome.LOST else result
+
+    replace_method(GroupEvidence, "_outcome", outcome)
+
+
+def revisions_are_not_raised() -> None:
+    """A group continues from a minority with the revisions that it had."""
+    original = loss_rules.record
+
+    def record(document: Document, losses: Losses, raised: object, now_ms: int) -> Document:
+        return original(document, losses, [], now_ms)
+
+    replace_function(original, record)
+
+
+def loss_is_not_logged() -> None:
+    """The nodes log no loss."""
+    replace_function(loss_monitor.trace_losses, lambda before, after, out: None)
+
+
+MUTANTS = [
+    Mutant(
+        "late-volume-is-overwritten", "the last copy of a write is discarded", late_volume_is_overwritten,
+        test=f"{_TABLE}[owners-behind-empty-empty-return]",
+    ),
+    Mutant(
+        "first-volume-is-enough", "a group resumes from a volume that was behind", first_volume_is_enough,
+        test=f"{_TABLE}[owners-empty-empty-empty-return]",
+    ),
+    Mutant(
+        "lost-group-starts-empty", "lost keys are reported as absent", lost_group_starts_empty,
+        test=f"{_TABLE}[owners-empty-empty-empty-accept]",
+    ),
+    Mutant(
+        "revisions-are-not-raised", "a fencing token is issued twice", revisions_are_not_raised,
+        test=f"{_TABLE}[owners-behind-empty-empty-accept]",
+    ),
+    Mutant(
+        "loss-is-not-logged", "the operator is not told of lost writes", loss_is_not_logged,
+        test=f"{_TABLE}[owners-behind-empty-empty-accept]",
+    ),
+]  # fmt: skip
