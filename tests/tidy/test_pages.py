@@ -39,6 +39,15 @@ def test_links_and_paths_in_pages_exist(page: Path) -> None:
     assert broken(page, page.read_text(encoding="utf-8")) == []
 
 
+def test_table_of_safety_invariants_names_existing_code_and_tests() -> None:
+    page = (CHECKOUT / "docs/internals/cp.md").read_text(encoding="utf-8")
+    rows = [line for line in page.splitlines() if line.startswith("|")]
+    names = {name for span in re.findall(r"`([\w.]+)`", "\n".join(rows)) for name in span.split(".")}
+    text = "\n".join(path.read_text(encoding="utf-8") for path in files() if path.suffix == ".py")
+    assert names
+    assert names - {*re.findall(r"(?:def|class) (\w+)", text)} == set()
+
+
 def test_pipelines_in_pages_read_all_their_input() -> None:
     """With ``set -o pipefail``, a pipeline fails at random if its last command exits before the first has finished."""
     early_exit = re.compile(r"\| (?:head\b|grep [^|\n]*(?:-q\b|--quiet))")
