@@ -605,6 +605,22 @@ tests:
           - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
             value: 1
 
+  - name: scheduled backups fail from the start, and then one succeeds
+    interval: 1m
+    input_series:
+      - { series: 'cluster:kvbus_backups:scheduled{cluster="blue"}', values: "1x1700" }
+      - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x1700" }
+      - { series: 'kvbus_last_backup_timestamp_seconds{job="kv", instance="n1"}', values: "0x1600 96000x10 0x88" }
+      - { series: 'kvbus_build_info{job="kv", instance="n2", cluster="unscheduled"}', values: "1x1700" }
+    promql_expr_test:
+      - { eval_time: 25h55m, expr: 'ALERTS{alertstate="firing"}' }
+      - eval_time: 26h5m
+        expr: ALERTS{alertstate="firing"}
+        exp_samples:
+          - labels: ALERTS{alertname="KvbusBackupMissing", alertstate="firing", severity="warning", job="kv", cluster="blue"}
+            value: 1
+      - { eval_time: 27h, expr: ALERTS }
+
   - name: one clock is an hour behind until it is corrected, and another node cannot confirm its time
     interval: 1m
     input_series:

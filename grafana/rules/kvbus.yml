@@ -349,7 +349,7 @@ groups:
           summary: "The members of {{ $labels.cluster }} apply {{ $value }} different versions of the access rules."
           runbook: docs/operations/runbooks.md#kvbusaccessrulesdiffer
 
-      # A node forgets the time when it restarts, so the rule looks back 30 days. A cluster without backups never alerts.
+      # A node forgets the time when it restarts, so the rule looks back 30 days.
       - alert: KvbusBackupTooOld
         expr: >-
           time() - max_over_time(job:kvbus_last_backup_timestamp_seconds:max[30d]) > 26 * 3600
@@ -358,3 +358,14 @@ groups:
         annotations:
           summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."
           runbook: docs/operations/runbooks.md#kvbusbackuptooold
+
+      # kvbus init --backup-to writes the first series to backups.yml. A cluster without a schedule never alerts.
+      - alert: KvbusBackupMissing
+        expr: >-
+          job:kvbus_cluster:expected and on (cluster) cluster:kvbus_backups:scheduled
+          unless on (job, namespace, cluster) max_over_time(job:kvbus_last_backup_timestamp_seconds:max[30d])
+        for: 26h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cluster }} has scheduled backups, but none is known to have completed."
+          runbook: docs/operations/runbooks.md#kvbusbackupmissing

@@ -58,6 +58,26 @@ def test_an_existing_cluster_gets_only_one_schedule(tmp_path):
     assert (files(tmp_path), scheduled(tmp_path)) == (after, ["n1"])
 
 
+@pytest.mark.parametrize(
+    ("commands", "cluster"),
+    [
+        ([("--members", THREE, "--backup-to", BUCKET)], "prod"),
+        ([("--members", THREE), ("--backup-to", BUCKET)], "prod"),
+        ([("--kubernetes", "--monitoring", "--backup-to", BUCKET)], "kvbus"),
+        ([("--kubernetes", "--backup-to", BUCKET), ("--monitoring",)], "kvbus"),
+        ([("--members", THREE)], None),
+        ([("--kubernetes", "--monitoring")], None),
+    ],
+)
+def test_prometheus_expects_backups_only_of_a_cluster_that_schedules_them(tmp_path, commands, cluster):
+    for arguments in commands:
+        assert run(tmp_path / "prod", *arguments).exit_code == 0
+    files = (tmp_path / "prod" / "monitoring" / "rules").glob("*.yml")
+    rules = [rule for path in files for group in YAML(typ="safe").load(path)["groups"] for rule in group["rules"]]
+    expected = [rule["labels"]["cluster"] for rule in rules if rule.get("record") == "cluster:kvbus_backups:scheduled"]
+    assert expected == ([] if cluster is None else [cluster])
+
+
 def test_a_replacement_machine_can_take_over_the_schedule(tmp_path):
     init(tmp_path, THREE, "--backup-to", BUCKET)
     rmtree(tmp_path / "n1")

@@ -1,4 +1,4 @@
-"""The files that schedule backups: a systemd timer for one machine, or a Kubernetes CronJob."""
+"""The files that schedule backups: a systemd timer for one machine or a Kubernetes CronJob, and a Prometheus rule."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR
 from kvbus.cli.cluster.init.node_files import read_node_files
 from kvbus.cli.cluster.init.plan import KEYS
 from kvbus.cli.cluster.init.staging import check_absent, staging
+from kvbus.cli.cluster.init.templates import KUBERNETES, monitoring_folder
 from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
 from kvbus.security.key_files import FIRST_CLIENT
@@ -21,6 +22,9 @@ from kvbus.security.key_files import FIRST_CLIENT
 SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-backup.timer", "backup.env"
 CRON_JOB_FILE = "backup.yaml"
 KEY_FILE = "backup.key"
+_RULE_FILE = "backups.yml"
+_KUBERNETES_CLUSTER = "kvbus"
+"""The cluster's name in the Kubernetes manifests."""
 _ENVIRONMENT = """\
 # The endpoint and the credentials for S3. docs/reference/backups.md lists further variables.
 AWS_ENDPOINT_URL=
@@ -124,6 +128,24 @@ def write_cron_job(folder: Path, location: BackupLocation) -> None:
         volume = "            - { name: backups, persistentVolumeClaim: { claimName: kvbus-backup } }"
     # Kubernetes expands $(NAME) in arguments, and reduces $$ to $.
     _render(folder / CRON_JOB_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
+
+
+def write_backup_rule(folder: Path) -> Path | None:
+    """Add the rule by which Prometheus expects backups, and return its path.
+
+    Return None if ``folder`` schedules no backups, has no alert rules, or has that rule already.
+    """
+    path = monitoring_folder(folder) / "rules" / _RULE_FILE
+    if path.exists() or not path.parent.is_dir():
+        return None
+    if any(folder.glob(f"*/{TIMER_FILE}")) and (configs := read_node_files(folder)):
+        cluster = load_config(min(configs), {}).cluster
+    elif (folder / KUBERNETES / CRON_JOB_FILE).exists():
+        cluster = _KUBERNETES_CLUSTER
+    else:
+        return None
+    _render(path, cluster=json.dumps(cluster, ensure_ascii=False))
+    return path
 
 
 def _render(path: Path, **values: str) -> None:

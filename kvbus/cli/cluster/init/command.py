@@ -141,6 +141,7 @@ def init(
         _print_steps(folder, deployment)
         if location is not None:
             _print_timer_steps(first, location)
+            _add_backup_rule(folder)
         if moves_monitoring:
             say(f"The monitoring files have moved to {shell_word(monitoring_folder(folder))}.")
         _print_monitoring(folder)
@@ -186,8 +187,17 @@ def _write_templates(
         say(f"  {quoted}/apply.sh")
         if location is not None:
             _print_cron_job_steps(folder / KUBERNETES, location)
+    if monitoring or location is not None:
+        _add_backup_rule(folder)
     if monitoring:
         _print_monitoring(folder)
+
+
+def _add_backup_rule(folder: Path) -> None:
+    from kvbus.cli.cluster.init.backup_schedule import write_backup_rule
+
+    if path := write_backup_rule(folder):
+        say(f"Copy {shell_word(path)} to Prometheus, which then alerts if no backup succeeds.")
 
 
 def _add_timer(folder: Path, location: BackupLocation) -> None:
