@@ -79,14 +79,19 @@ AREAS = {
             "kvbus/core/topology/losses.py",
             "modes/kvbus_modes/cp/raft/loss_guard.py",
         ),
-        tests=("unit/cluster/test_loss_rules.py", *_in("sim/disks", "test_lost_data test_lost_data_in_moves")),
+        tests=(
+            "unit/cluster/test_loss_rules.py",
+            "unit/cp/test_loss_guard.py",
+            *_in("sim/disks", "test_lost_data test_lost_data_in_moves"),
+        ),
     ),
     "client": Area(
         files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
         tests=(
             *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
-            *_in("unit/client", "test_lease_rules test_overload_retries test_per_key_order test_state_machine"),
-            *_in("sim/client", "test_lock test_lock_objects test_semaphores"),
+            *_in("unit/client", "test_lease_rules test_overlapping_operations test_overload_retries"),
+            *_in("unit/client", "test_per_key_order test_state_machine"),
+            *_in("sim/client", "test_company test_hot_keys test_lock test_lock_objects test_semaphores"),
         ),
     ),
 }
