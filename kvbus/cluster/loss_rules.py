@@ -198,7 +198,7 @@ def holders(document: Document, partition: int) -> list[NodeIndex]:
 def _replicas(document: Document, partition: int) -> list[list[NodeIndex]]:
     """Return the members that hold each replica of a partition. A moving replica is lost only with both of its ends."""
     move, nodes = document.moves.get(partition), holders(document, partition)
-    source = [move.source] if move is not None and move.source in nodes else []
+    source = [node for node in nodes if move is not None and node == move.source]
     owners = [node for node in nodes if node not in source]
     return [[owner, *source] if move is not None and owner == move.target else [owner] for owner in owners]
 
