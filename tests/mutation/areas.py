@@ -80,7 +80,7 @@ AREAS = {
             "modes/kvbus_modes/cp/raft/loss_guard.py",
         ),
         tests=(
-            "unit/cluster/test_loss_rules.py",
+            *_in("unit/cluster", "test_loss_monitor test_loss_rules"),
             "unit/cp/test_loss_guard.py",
             *_in("sim/disks", "test_lost_data test_lost_data_in_moves"),
         ),

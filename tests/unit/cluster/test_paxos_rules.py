@@ -264,6 +264,13 @@ def test_promises_of_the_founders_do_not_count_as_their_acceptance():
     assert node.paxos.state.document.epoch == 1
 
 
+def test_first_change_that_is_in_effect_already_proposes_no_document():
+    first = first_document()
+    node, ballot = proposer(lambda document: document, first, has_met_founders=True)
+    assert [grant(node, sender, PROMISE, ballot) for sender in (1, 2)] == [None, None]
+    assert node.outcomes == [first]
+
+
 def test_only_the_first_change_registers_the_ids_of_its_voters():
     for document, voters in [(first_document(), ["v0", "x", "y"]), (replace(first_document(), epoch=2), ["", "", ""])]:
         node, ballot = proposer(document=document)
