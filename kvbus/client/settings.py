@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
+from kvbus.client.api.procedures import PICKLING_ADVICE
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 Routing = Literal["topology", "direct"]
@@ -27,6 +28,9 @@ class ClientSettings:
     expected: Expected = field(default_factory=lambda: ANY_MEMBER)
     key: str | Path | None = field(default=None, repr=False)
     retry_writes: bool = False
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(PICKLING_ADVICE)
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, Any]) -> ClientSettings:

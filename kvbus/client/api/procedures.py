@@ -59,6 +59,10 @@ class Turn(NamedTuple):
 
 
 Procedure = Generator[Sequence[Operation] | Pause | Turn, Any, T]
+PICKLING_ADVICE = (
+    "a kvbus client or lock cannot be pickled or deep-copied; pass the cluster's URL, and call from_url in the other "
+    "process"
+)
 
 
 class Caller(NamedTuple):
@@ -76,10 +80,7 @@ class Caller(NamedTuple):
     retry_writes: bool = False
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError(
-            "a kvbus client or lock cannot be pickled or deep-copied; pass the cluster's URL, and call from_url in the "
-            "other process"
-        )
+        raise TypeError(PICKLING_ADVICE)
 
 
 def get_many(

@@ -207,7 +207,8 @@ def restore(monkeypatch):
     monkeypatch.setattr(Restore, "run", read_values)
 
     def restore(repository, at=None):
-        name, everything = choose_backup(repository.names(), at, "here"), _Selection((), None, b"", False, False)
+        name = choose_backup(repository.names(), at, "here")
+        everything = _Selection((), None, [b""], overwrite=False, if_absent=False, exact=False, is_confirmed=False)
         return asyncio.run(_restore(connection, repository, name, everything, at=at))[1]
 
     return restore
