@@ -257,10 +257,10 @@ class Lease:
             replies = yield from self._poll(deadline)
         except ClientError as error:
             if not isinstance(error, _PERMANENT):
-                queue.end_poll(waiter, {}, started_at, self._clock(), self._caller.random())
+                queue.end_poll(waiter, {}, started_at, self._clock(), self._caller.random)
             raise
         values = {key: reply.value for key, reply in replies.items()}
-        queue.end_poll(waiter, values, started_at, self._clock(), self._caller.random())
+        queue.end_poll(waiter, values, started_at, self._clock(), self._caller.random)
         return replies
 
     def _poll(self, deadline: float) -> Procedure[dict[bytes, Any]]:

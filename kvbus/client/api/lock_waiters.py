@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import inf
 from threading import RLock
 from typing import Any, Protocol
@@ -111,16 +111,21 @@ class WaitQueue:
         waiter.is_polling, waiter.poll_at, self._poll_at = True, inf, now + self._pause_seconds
 
     def end_poll(
-        self, waiter: Waiter, values: Mapping[bytes, bytes | None], started_at: float, now: float, random: float
+        self,
+        waiter: Waiter,
+        values: Mapping[bytes, bytes | None],
+        started_at: float,
+        now: float,
+        random: Callable[[], float],
     ) -> None:
         """Record the value of each key that a poll could read, and schedule the next poll with backoff.
 
-        ``random`` is a number from 0 to 1. The claims begin at a random key, so that different clients seldom collide.
+        ``random`` returns numbers from 0 to 1. It keeps different clients from polling in step and claiming one key.
         """
         with self._lock:
             if values != self._seen:
                 self._seen, self._seen_since = values, now
-            keys, first = [*values], int(random * len(values))
+            keys, first = [*values], int(random() * len(values)) if len(values) > 1 else 0
             for key in (*keys[first:], *keys[:first], *self._free_since):
                 if self._changed_at.get(key, -inf) > started_at:
                     continue
@@ -131,7 +136,7 @@ class WaitQueue:
                     if key in values:
                         self._taken_at[key] = now
             waiter.is_polling, self._polled_at = False, max(self._polled_at, started_at)
-            self._poll_at = now + self._pause_seconds * (0.5 + random / 2)
+            self._poll_at = now + self._pause_seconds * (1 if self._free_since else 0.5 + random() / 2)
             self._pause_seconds = min(self._pause_seconds * 2, poll_seconds(now - self._seen_since))
             self._wake_first()
 
