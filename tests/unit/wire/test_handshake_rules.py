@@ -260,7 +260,8 @@ def test_only_an_accepted_welcome_records_a_peers_position(seen):
 
 def test_position_of_a_peers_start_never_goes_back():
     shake = receiver()
-    shake.check_welcome(replace(PEER, position=PEERS_START._replace(lsn=1)))
+    for position in (PEERS_START._replace(lsn=1), None):
+        shake.check_welcome(replace(PEER, position=position))
     assert shake.hello_to("n2").knows_position == PEERS_START
 
 
@@ -394,3 +395,13 @@ def test_founders_have_met_when_all_others_report_the_first_document_unchanged(e
     for name, is_unchanged in zip(("n2", "n3"), reports, strict=False):
         shake.check_hello(replace(PEER, name=name, is_unchanged=is_unchanged))
     assert shake.has_met_founders is has_met
+
+
+def test_start_of_a_node_that_must_restart_stays_unchecked_when_the_last_unmet_member_leaves():
+    shake = receiver()
+    shake.rollbacks.unchecked_since_ms = 123
+    shake.check_hello(PEER)
+    shake.check_hello(replace(PEER, name="n3", knows_position=THIS_START, knows_incarnation=20))
+    shake.topology.update(force_remove_members(shake.topology.state, "n3"))
+    shake.topology_changed()
+    assert (shake.must_restart, shake.rollbacks.unchecked_since_ms) == (True, 123)
