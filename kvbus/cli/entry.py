@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import sys
 
 _YOUNG_OBJECTS = 50_000
 """Imports create many objects and almost no garbage. With this threshold, a short command never collects garbage."""
@@ -13,8 +12,6 @@ _YOUNG_OBJECTS = 50_000
 
 def main() -> None:
     """Run the command line."""
-    if sys.platform == "win32":
-        sys.exit("kvbus: the command line needs Linux or macOS; on Windows, run it in WSL 2, or use only kvbus.Client")
     # No work has started yet, so Ctrl-C can terminate the process without a traceback.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     if os.getpid() == 1:

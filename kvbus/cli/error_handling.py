@@ -47,7 +47,8 @@ def open_closed_streams() -> None:
         sys.stderr = os.fdopen(2, "w", encoding="utf-8", closefd=False)
     output = cast("TextIO | TextIOWrapper[BinaryIO]", sys.stdout)
     if isinstance(output, TextIOWrapper) and lookup(output.encoding).name != "utf-8":
-        output.reconfigure(errors="backslashreplace")
+        # Windows would write pipes and files in a legacy code page, which is not valid for JSON.
+        output.reconfigure(encoding="utf-8" if sys.platform == "win32" else None, errors="backslashreplace")
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from kvbus import __version__
 from kvbus.cli.connection import choose_key
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.lazy_commands import LazyGroup
+from kvbus.system.platforms import require_posix
 from kvbus.system.url_text import without_user
 
 _HELP = """A distributed key-value store with AP and CP (Raft) keyspaces.
@@ -94,8 +95,17 @@ _PANELS = {
 }
 
 
+_POSIX_COMMANDS = ("demo", "cluster", "init", "node", "gateway", "adopt", "inspect", "verify", "pause", "resume", "lab")
+"""The commands that run servers or work on their files and processes, which Windows cannot do."""
+
+
 class _Commands(LazyGroup):
     panels = _PANELS
+
+    def load(self, name: str) -> Any:
+        if name in _POSIX_COMMANDS:
+            require_posix(f"the command {name}")
+        return super().load(name)
 
     def invoke(self, ctx: Any) -> Any:
         """Run a command. A usage error may quote a misplaced URL, whose password must not appear."""
@@ -141,4 +151,5 @@ def main() -> None:
     """Run the command line."""
     open_closed_streams()
     with one_line_for_each_error():
-        app()
+        # On Windows, Typer would replace a key or a value such as * with the names of files.
+        app(windows_expand_args=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import sys
 from pathlib import Path
 
 from kvbus.errors import ConfigError
@@ -24,7 +25,8 @@ def listen(address: Address, option: str) -> socket.socket:
     # asyncio disables Nagle's algorithm only on sockets that state their protocol.
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # On Windows, this option would let two programs listen on one port.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, sys.platform != "win32")
         _enable_keep_alive(listener)
         listener.bind(address)
         listener.listen(BACKLOG)
@@ -42,7 +44,8 @@ def _enable_keep_alive(listener: socket.socket) -> None:
     """
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEP_ALIVE.items():
-        if hasattr(socket, name):
+        # Not every version of Windows accepts these options, and only the web console runs there.
+        if hasattr(socket, name) and sys.platform != "win32":
             listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 

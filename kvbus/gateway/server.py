@@ -86,8 +86,13 @@ def run_until_signal(serve: Callable[[asyncio.Event], Coroutine[None, None, None
 
     async def main() -> None:
         stop = asyncio.Event()
+        loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+            try:
+                loop.add_signal_handler(number, stop.set)
+            except NotImplementedError:
+                # The web console also runs on Windows, whose loops have no signal handlers.
+                signal.signal(number, lambda number, frame: loop.call_soon_threadsafe(stop.set))
         await serve(stop)
 
     try:

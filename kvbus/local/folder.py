@@ -13,7 +13,6 @@ import signal
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, fields, replace
-from fcntl import LOCK_EX, flock
 from pathlib import Path
 from stat import S_ISDIR
 from time import monotonic, sleep
@@ -24,6 +23,7 @@ from kvbus.errors import ConfigError
 from kvbus.local.process import is_exiting, is_node, is_stopped, send_signal
 from kvbus.security.key_files import FIRST_CLIENT, read_table
 from kvbus.system.folders import sync_file
+from kvbus.system.platforms import require_posix
 from kvbus.system.shell_quoting import shell_word
 
 HOST = "127.0.0.1"
@@ -166,10 +166,11 @@ class ClusterFolder:
     """The directory of a local cluster and its ``cluster.json``. The directory does not have to exist yet.
 
     Raises:
-        ConfigError: The path exists but is not a directory.
+        ConfigError: The path exists but is not a directory, or the system is Windows.
     """
 
     def __init__(self, folder: Path) -> None:
+        require_posix("a local cluster (--dir)", "name a running cluster with --connect")
         if _is_non_directory(folder):
             raise ConfigError(f"{folder} is not a directory; choose another --dir")
         self.folder = folder
@@ -272,6 +273,8 @@ class ClusterFolder:
 
         The call retries if the previous lock holder has removed the directory.
         """
+        from fcntl import LOCK_EX, flock  # The commands import this module on Windows too.
+
         while True:
             self.folder.parent.mkdir(parents=True, exist_ok=True)
             try:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
 from kvbus.errors import ConfigError
+from kvbus.system.platforms import require_posix
 
 if TYPE_CHECKING:
     from kvbus.client import AsyncClient, Client
@@ -42,8 +42,7 @@ class LocalStore:
     def __init__(
         self, path: str | os.PathLike[str], *, keyspaces: Mapping[str, Mapping[str, object]] | None = None
     ) -> None:
-        if sys.platform == "win32":
-            raise ConfigError("a LocalStore runs a node, which needs Linux or macOS; on Windows, use WSL 2")
+        require_posix("LocalStore")
         from kvbus.local.store_folder import StoreFolder
 
         folder = Path(path).expanduser().resolve()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
+import sys
 from errno import EINVAL, ENOTSUP, ENOTTY
 from pathlib import Path
 
@@ -18,7 +18,10 @@ def make_folder(folder: Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the creation, renaming and removal of the files in ``folder`` durable."""
+    """Make the creation, renaming and removal of the files in ``folder`` durable, except on Windows."""
+    if sys.platform == "win32":
+        # Windows cannot open a directory as a file.
+        return
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync_descriptor(descriptor)
@@ -34,6 +37,11 @@ def sync_file(path: Path) -> None:
 
 def sync_descriptor(descriptor: int) -> None:
     """Make an open file or directory durable. On macOS, a plain fsync would leave the data in the drive's cache."""
+    if sys.platform == "win32":
+        os.fsync(descriptor)
+        return
+    import fcntl
+
     if full_fsync := getattr(fcntl, "F_FULLFSYNC", 0):
         try:
             fcntl.fcntl(descriptor, full_fsync)

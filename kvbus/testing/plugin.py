@@ -361,11 +361,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """Run a simulated test in virtual time, from the setup of its fixtures to their teardown."""
     test = item.config.stash[_TEST] = _RunningTest(item)
     with ExitStack() as stack:
-        # Test suites that never start a cluster do not pay for the import. On Windows, the import fails in the fixture.
-        if (sys.platform != "win32" and _needs_cluster(item)) or "kvbus.testing.harness" in sys.modules:
-            from kvbus.testing.harness.virtual_time import offer_to_loops
+        # Test suites that never start a cluster do not pay for the import.
+        if _needs_cluster(item) or "kvbus.testing.harness" in sys.modules:
+            from kvbus.testing.harness.virtual_time import offer_to_loops, selector_loops_by_default
 
             stack.enter_context(offer_to_loops(lambda: getattr(test.leading_cluster(), "virtual_time", None)))
+            if sys.platform == "win32" and _needs_cluster(item):
+                stack.enter_context(selector_loops_by_default())
         stack.callback(test.release)
         return (yield)
 
@@ -511,6 +513,9 @@ def _simulated(
 
 
 def _real(nodes: int | Sites, keyspaces: Mapping[str, Any], seed: int, delay_ms: int, secure: bool) -> Cluster:
+    from kvbus.system.platforms import require_posix
+
+    require_posix("a test cluster of real nodes", "run pytest with --kvbus-mode sim")
     from kvbus.testing.harness.real import RealCluster
 
     parsed = {name: _settings(name, setting) for name, setting in keyspaces.items()}

@@ -93,7 +93,8 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
         # file before the chmod would keep its access.
         part.touch(0o666 if replaced is None else 0o600)
         with part.open("wb") as file:
-            if replaced is not None:
+            # On Windows, a file inherits its permissions from the directory.
+            if replaced is not None and sys.platform != "win32":
                 _copy_permissions(replaced, file.fileno())
             if is_compressed:
                 from gzip import GzipFile

@@ -151,11 +151,11 @@ def _provider(settings: AutoscaleSettings, folder: Path | None) -> Provider:
         from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect, core_api
 
         return KubernetesProvider(settings.statefulset, settings.namespace, connect(), core_api())
-    from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
-
     if folder is None:
         raise ConfigError("provider local needs the cluster's directory; give --dir")
     ClusterFolder(folder).nodes()
+    from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
+
     if not settings.dry_run:
         lock_cluster(ClusterFolder(folder))
     return LocalProvider(ClusterFolder(folder))

@@ -28,6 +28,7 @@ from kvbus.client.aio.collection import AsyncCollection
 from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.futures import BatchOperation, FutureOperation, ReplyFuture, shared_future
 from kvbus.client.aio.lock import AsyncLock, AsyncSemaphore
+from kvbus.client.aio.reader_thread import ReaderThread
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
@@ -142,6 +143,7 @@ class AsyncClient(DefaultOptions):
         self._simulation: Simulation | None = None
         self._call_order = CallOrder(self._machine, monotonic)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._readers: asyncio.AbstractEventLoop | ReaderThread
         self._flush_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
 
@@ -698,11 +700,7 @@ class AsyncClient(DefaultOptions):
             raise RuntimeError("an AsyncClient belongs to the event loop that used it first; open one in each loop")
         if self._simulation is not None:
             self._simulation.claim_loop()
-        if type(loop).add_reader is asyncio.AbstractEventLoop.add_reader:
-            raise RuntimeError(
-                "AsyncClient needs an event loop with add_reader, which the default loop of Windows lacks; use "
-                "kvbus.Client, or asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)"
-            )
+        self._readers = ReaderThread(loop) if type(loop).add_reader is asyncio.AbstractEventLoop.add_reader else loop
         self._loop = loop
 
     def _schedule_flush(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -767,12 +765,12 @@ class AsyncClient(DefaultOptions):
 
     def _register(self, connection: DealerConnection) -> None:
         if self._loop is not None:
-            self._loop.add_reader(connection.socket.fileno(), self._read_replies, connection)
-            self._loop.add_reader(connection.monitor.fileno(), self._read_events, connection)
+            self._readers.add_reader(connection.socket.fileno(), self._read_replies, connection)
+            self._readers.add_reader(connection.monitor.fileno(), self._read_events, connection)
             # Read once now, because the edge-triggered descriptor signals nothing until a read has found it empty.
             self._loop.call_soon(self._read_events, connection)
 
     def _unregister(self, connection: DealerConnection) -> None:
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.remove_reader(connection.socket.fileno())
-            self._loop.remove_reader(connection.monitor.fileno())
+            self._readers.remove_reader(connection.socket.fileno())
+            self._readers.remove_reader(connection.monitor.fileno())

@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache, partial
 from math import inf, ulp
 from random import Random
@@ -163,6 +163,14 @@ def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[No
             counted = _counting_jobs(backend.run_sync_in_worker_thread)
             stack.enter_context(patch.object(backend, "run_sync_in_worker_thread", staticmethod(counted)))
         yield
+
+
+def selector_loops_by_default() -> AbstractContextManager[object]:
+    """Make new event loops selector loops during a block, because the default loop of Windows cannot be simulated."""
+    # Python 3.14 has deprecated the public way to reach the policy, which pytest-asyncio and anyio still go through.
+    names = vars(asyncio.events)
+    find_policy = names.get("_get_event_loop_policy") or names["get_event_loop_policy"]
+    return patch.object(type(find_policy()), "_loop_factory", asyncio.SelectorEventLoop)
 
 
 @cache

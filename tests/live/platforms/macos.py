@@ -6,6 +6,7 @@ import resource
 import select
 import sys
 import sysconfig
+import tempfile
 
 _stat, _setrlimit, _symbol = os.stat, resource.setrlimit, ctypes.CDLL.__getitem__
 
@@ -40,3 +41,7 @@ if __name__ == "sitecustomize":
         if hidden.startswith(("sched_", "posix_fa", "fdatasync", "pipe2", "eventfd", "pidfd", "memfd", "O_TMPFILE")):
             delattr(os, hidden)
     del select.epoll
+    # These two were chosen when their modules were imported, and need the names that are now hidden.
+    tempfile._O_TMPFILE_WORKS = False
+    if hasattr(os, "process_cpu_count"):
+        os.process_cpu_count = os.cpu_count

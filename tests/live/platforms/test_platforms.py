@@ -44,9 +44,7 @@ async def read():
 class DefaultLoop(asyncio.SelectorEventLoop):
     add_reader = asyncio.AbstractEventLoop.add_reader
 
-with asyncio.Runner(loop_factory=DefaultLoop) as runner, pytest.raises(RuntimeError, match="SelectorEventLoop"):
-    runner.run(read())
-with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+with asyncio.Runner(loop_factory=DefaultLoop) as runner:
     print(runner.run(read()))
 """
 
@@ -87,8 +85,9 @@ def test_clients_work_with_credentials_on_windows(on, tmp_path):
         assert output_of(sys.executable, "-c", WINDOWS_CLIENTS, *arguments, **on("windows")) == "b'beer'"
 
 
-def test_command_line_and_fixture_name_the_remedy_on_windows(on):
-    command, tests = run_program(*KVBUS, "status", **on("windows")), run_program(*PYTEST, **on("windows"))
-    assert (command.returncode, command.stderr.count("\n"), tests.returncode) == (1, 1, 1), tests
-    assert "WSL 2" in command.stderr
-    assert "WSL 2" in tests.stdout
+def test_whatever_needs_a_real_node_names_the_remedy_on_windows(on):
+    for arguments in (["node"], ["cluster", "up"], ["status", "--dir", "kv"]):
+        command = run_program(*KVBUS, *arguments, **on("windows"))
+        assert (command.returncode, command.stderr.count("\n"), "WSL 2" in command.stderr) == (1, 1, True), command
+    tests = run_program(*PYTEST, **on("windows"))
+    assert (tests.returncode, "WSL 2, or run pytest with --kvbus-mode sim" in tests.stdout) == (1, True), tests

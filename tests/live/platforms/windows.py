@@ -9,7 +9,20 @@ import sysconfig
 if __name__ == "sitecustomize":
     # These modules would look for their Windows parts.
     sysconfig.get_config_vars()
-    for loaded in ("asyncio", "concurrent.futures.thread", "pytest", "uuid", "zmq"):
+    for loaded in (
+        "asyncio",
+        "concurrent.futures.thread",
+        "multiprocessing",
+        "pytest",
+        "rich.console",
+        "ssl",
+        "time_machine",
+        "typer",
+        "unittest.mock",
+        "urllib.request",
+        "uuid",
+        "zmq",
+    ):
         __import__(loaded)
     sys.platform = "win32"
     sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "uvloop")))

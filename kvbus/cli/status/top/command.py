@@ -46,10 +46,11 @@ async def _show(monitor: Monitor) -> None:
             # Scripts rely on the table of nodes being the only one.
             screen.print(_render(monitor))
             return
+        hint = Text(f"\nPress {'q' if _reads_keys() else 'Ctrl-C'} to quit", "dim")
         with _q_pressed() as ended, Live(console=screen, screen=True, auto_refresh=False) as live:
             while not ended.is_set():
                 sections = load_sections(monitor.windows.values())
-                live.update(Group(_render(monitor), *sections, Text("\nPress q to quit", "dim")), refresh=True)
+                live.update(Group(_render(monitor), *sections, hint), refresh=True)
                 with suppress(TimeoutError):
                     await asyncio.wait_for(ended.wait(), POLL_SECONDS)
 
@@ -62,11 +63,15 @@ def _render(monitor: Monitor) -> RenderableType:
     return frame(monitor.cluster, survey.members, monitor.windows, views, Progress.of(survey.topology))
 
 
+def _reads_keys() -> bool:
+    return sys.stdin.isatty() and sys.platform != "win32"
+
+
 @contextmanager
 def _q_pressed() -> Generator[asyncio.Event]:
     """Yield an event that is set when the user presses q, without Enter. This requires a terminal."""
     ended = asyncio.Event()
-    if not sys.stdin.isatty():
+    if not _reads_keys():
         yield ended
         return
     import termios

@@ -1,0 +1,19 @@
+"""The refusal of the features that Windows cannot run."""
+
+from __future__ import annotations
+
+import sys
+
+from kvbus.errors import ConfigError
+
+
+def require_posix(feature: str, alternative: str = "") -> None:
+    """Refuse ``feature`` on Windows. ``alternative`` is advice that works there.
+
+    Raises:
+        ConfigError: The system is Windows.
+    """
+    if sys.platform == "win32":
+        raise ConfigError(
+            f"{feature} needs Linux or macOS; on Windows, use WSL 2{alternative and f', or {alternative}'}"
+        )
