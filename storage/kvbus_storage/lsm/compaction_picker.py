@@ -30,6 +30,11 @@ _ENTRIES_PER_TOMBSTONE, _TIERED_ENTRIES_PER_TOMBSTONE = 16, 4
 The value roughly matches the write amplification of an ordinary write at that level. As a result, up to about 1/16 of a
 level may be garbage, or a quarter of a tiered interval.
 """
+SMALL_RECORD_BYTES = 512
+"""The most that a tombstone is assumed to free, because the keys of locks and markers often lie among large records.
+
+The space of larger records is freed by :mod:`.reclamation`, which measures it.
+"""
 _MAX_RUNS_FACTOR = 4
 """The maximum number of level 0 runs in one compaction, as a multiple of ``level0_runs``.
 
@@ -350,8 +355,10 @@ def _with_deleted_ranges(levels: Levels, excluded: Collection[int]) -> Compactio
 
 def _worth_compacting(tombstones: int, tables: list[Table], *, is_tiered: bool = False) -> bool:
     """Return whether moving this many ``tombstones`` down a level justifies rewriting ``tables``."""
-    entries_per_tombstone = _TIERED_ENTRIES_PER_TOMBSTONE if is_tiered else _ENTRIES_PER_TOMBSTONE
-    return tombstones * entries_per_tombstone >= sum(table.meta.entries for table in tables)
+    max_entries = tombstones * (_TIERED_ENTRIES_PER_TOMBSTONE if is_tiered else _ENTRIES_PER_TOMBSTONE)
+    if sum(table.meta.entries for table in tables) > max_entries:
+        return False
+    return sum(table.meta.data_bytes for table in tables) <= max_entries * SMALL_RECORD_BYTES
 
 
 def _overlaps_deeper_level(levels: Levels, level: int, first: bytes, last: bytes) -> bool:

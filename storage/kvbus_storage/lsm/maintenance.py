@@ -44,6 +44,7 @@ from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
 from kvbus_storage.lsm.drop_space import DropSpace
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
+from kvbus_storage.lsm.garbage_samples import GarbageSamples
 from kvbus_storage.lsm.ingestion import (
     FIRST_LOAD_LEVEL,
     Ingestion,
@@ -124,8 +125,9 @@ class Maintenance:
         self._catalog = catalog
         self._raft_log = raft
         self._picker = CompactionPicker(options)
-        self._reclaimer = Reclaimer()
-        self._routine_reclaimer = RoutineReclaimer(clock)
+        samples = GarbageSamples()
+        self._reclaimer = Reclaimer(samples)
+        self._routine_reclaimer = RoutineReclaimer(samples, clock)
         self.quota_reclaimer = QuotaReclaimer(clock)
         self._clock = clock
         self._submitted_at = 0.0

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvbus.core.keyspace import key_range
 from kvbus_storage.lsm.compaction_picker import Compaction
+from kvbus_storage.lsm.garbage_samples import GarbageSamples
 from kvbus_storage.lsm.levels import Levels
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.lsm.reclamation import Reclaimer, min_garbage_share
@@ -40,7 +41,7 @@ class QuotaReclaimer:
     def set_quotas(self, quotas: Mapping[int, int]) -> None:
         """Replace the quotas, which are given in bytes by keyspace number."""
         self._quotas = quotas
-        self._reclaimers = {space: Reclaimer(key_range=key_range(space)) for space in quotas}
+        self._reclaimers = {space: Reclaimer(GarbageSamples(key_range(space))) for space in quotas}
 
     def record_flush(self) -> None:
         """Examine the tables again, because the flushed entries may hide their records."""

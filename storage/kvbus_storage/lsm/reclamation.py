@@ -4,19 +4,21 @@ An ordinary compaction needs free space for all its inputs, and it does not know
 needs space only for the live records of one table, whatever the shape of the tree is.
 
 A disk with room needs rewrites too. The picker sees only the sizes of levels and the number of tombstones, so it would
-never free large records that a few small entries hide.
+never free large records that have been deleted or replaced with smaller ones. Those are freed even under writes. Other
+garbage waits for a pause in the writes, because the entries that hide it fill their level and cause a compaction.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import accumulate
+from math import inf
 
 from kvbus.errors import CorruptionError
-from kvbus_storage.lsm.compaction_picker import Compaction
+from kvbus_storage.lsm.compaction_picker import SMALL_RECORD_BYTES, Compaction
+from kvbus_storage.lsm.garbage_samples import KEYS_PER_BLOCK, GarbageSamples
 from kvbus_storage.lsm.levels import Levels, Run
 from kvbus_storage.lsm.memtables import Memtables
 from kvbus_storage.options import EngineOptions
@@ -24,17 +26,22 @@ from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.table import Table
 from kvbus_storage.tombstone import TOMBSTONE
 
-_SAMPLED_BLOCKS, _KEYS_PER_BLOCK = 16, 4
 _ESTIMATE_BLOCKS = 128
 _MIN_GARBAGE_SHARE, _MAX_GARBAGE_SHARE = 1 / 32, 1 / 4
 """The share of garbage from which a table is rewritten. It falls from the maximum as the disk nears its reserve."""
 _BUSY_GARBAGE_SHARE, _BUSY_PASS_SECONDS = 3 / 4, 600.0
 """Under writes, compactions soon reach most garbage, so passes are rare and rewrite only nearly dead tables."""
+_SHRUNKEN_GARBAGE_SHARE = 1 / 3
+"""The share of garbage at which a key range takes 1.5 times the size of its data, which is as much as tiers allow."""
+_SHRUNKEN_SIZE_SHARE = 2 / 3
+"""Newer entries that have at least this share of the old size fill their level fast enough to cause a compaction."""
 _IDLE_SECONDS = 30.0
 _NEGLIGIBLE_PARTS = 32
 """This part of a full table is too small to be worth a rewrite, or to count as write activity."""
 _POLL_BYTES, _ROUTINE_POLL_BYTES = 1 << 20, 128 << 10
 """A poll ends when it has sampled this much data, because it reads in the event loop."""
+_BUSY_BYTES_PER_SECOND = 1 << 20
+"""The rate at which the search for shrunken records may read in vain. It runs after every flush."""
 
 
 def min_garbage_share(room_share: float) -> float:
@@ -45,14 +52,16 @@ def min_garbage_share(room_share: float) -> float:
 class Reclaimer:
     """Finds tables with garbage by sampling their keys. A *pass* examines each table once.
 
-    With a half-open ``key_range``, only the garbage and the data in that range count.
+    With ``only_shrinkage``, it looks only for large records that have been deleted or replaced with smaller ones. The
+    garbage is then a share of the table and the newer data in its key range, because much newer data soon causes a
+    compaction.
 
     Attributes:
         is_freeing: Whether the current pass, or else the last one, has found a rewrite that fits.
     """
 
-    def __init__(self, poll_bytes: int = _POLL_BYTES, key_range: tuple[bytes, bytes] | None = None) -> None:
-        self._poll_bytes, self._key_range = poll_bytes, key_range
+    def __init__(self, samples: GarbageSamples, poll_bytes: int = _POLL_BYTES, *, only_shrinkage: bool = False) -> None:
+        self._samples, self._poll_bytes, self._only_shrinkage = samples, poll_bytes, only_shrinkage
         # The numbers of the tables that the current pass has yet to examine, with the next one last.
         self._pending: list[int] = []
         self._is_pass_due = True
@@ -79,28 +88,30 @@ class Reclaimer:
             if self._is_pass_due:
                 self._pending = [table.number for table in levels.tables() if table.meta.data_bytes >= min_bytes]
                 self._is_pass_due = False
+                self._samples.forget_removed(levels)
         if not self._pending:
             return None
         positions = {table.number: (at, table) for at, run in enumerate(levels.runs) for table in run.tables}
-        sampled_bytes = 0
-        while self._pending and sampled_bytes < self._poll_bytes:
+        limit_bytes = self._samples.read_bytes + self._poll_bytes
+        while self._pending and self._samples.read_bytes < limit_bytes:
             number = self._pending.pop()
             if number in excluded or number not in positions:
                 continue
             at, table = positions[number]
-            size_bytes = table.meta.size_bytes if self._key_range is None else table.approximate_bytes(*self._key_range)
-            if not size_bytes:
+            if not (size_bytes := self._samples.size_bytes(table)):
                 continue
             newer = _overlapping(levels.runs[:at], table, excluded)
-            if not (newer or table.deleted_ranges):
+            if not (_may_have_shrunk(table, newer) if self._only_shrinkage else newer or table.deleted_ranges):
+                continue
+            needed_share = min_share * (1 + _bytes_above(table, newer) / size_bytes if self._only_shrinkage else 1)
+            if needed_share > 1:
                 continue
             try:
-                garbage_share, read_bytes = _sample(table, newer, self._key_range)
+                garbage_share = self._samples.garbage_share(table, newer)
             except CorruptionError:
                 # The rewrite reads the same block, and reports the corrupt table.
-                garbage_share, read_bytes = min_share, 0
-            sampled_bytes += read_bytes
-            if garbage_share < min_share:
+                garbage_share = needed_share
+            if garbage_share < needed_share:
                 continue
             # Another pass retries a rewrite that does not fit yet, or that fails.
             self._is_pass_due = True
@@ -120,15 +131,18 @@ class Reclaimer:
 class RoutineReclaimer:
     """Finds tables with much garbage while the disk has room. It is more thorough when the writes have paused."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._reclaimer = Reclaimer(_ROUTINE_POLL_BYTES)
+    def __init__(self, samples: GarbageSamples, clock: Callable[[], float]) -> None:
+        self._samples, self._clock = samples, clock
+        self._reclaimer = Reclaimer(samples, _ROUTINE_POLL_BYTES)
+        self._shrinkage_reclaimer = Reclaimer(samples, _ROUTINE_POLL_BYTES, only_shrinkage=True)
+        self._shrinkage_poll_at = -inf
         self._written_bytes = 0
         self._written_at = self._busy_pass_at = clock()
 
     def request_pass(self) -> None:
         """Examine all tables again, because they may have more garbage now."""
         self._reclaimer.request_pass()
+        self._shrinkage_reclaimer.request_pass()
 
     def pick(
         self, levels: Levels, excluded: Collection[int], max_bytes: float, options: EngineOptions, written_bytes: int
@@ -140,12 +154,25 @@ class RoutineReclaimer:
         is_idle = now >= self._written_at + _IDLE_SECONDS
         if not is_idle:
             # A pass under writes does not replace the thorough one.
-            self.request_pass()
+            self._reclaimer.request_pass()
+            if rewrite := self._pick_shrunken(now, levels, excluded, max_bytes, negligible_bytes):
+                return rewrite
             if not self._reclaimer.is_in_pass and now < self._busy_pass_at + _BUSY_PASS_SECONDS:
                 return None
             self._busy_pass_at = now
         min_share = _MAX_GARBAGE_SHARE if is_idle else _BUSY_GARBAGE_SHARE
         return self._reclaimer.pick(levels, excluded, max_bytes, min_share, negligible_bytes)
+
+    def _pick_shrunken(
+        self, now: float, levels: Levels, excluded: Collection[int], max_bytes: float, min_bytes: int
+    ) -> Compaction | None:
+        if now < self._shrinkage_poll_at:
+            return None
+        read_before = self._samples.read_bytes
+        rewrite = self._shrinkage_reclaimer.pick(levels, excluded, max_bytes, _SHRUNKEN_GARBAGE_SHARE, min_bytes)
+        if rewrite is None:
+            self._shrinkage_poll_at = now + (self._samples.read_bytes - read_before) / _BUSY_BYTES_PER_SECOND
+        return rewrite
 
 
 def live_bytes(levels: Levels, memtables: Memtables, ranges: Sequence[tuple[bytes, bytes]]) -> int:
@@ -171,7 +198,7 @@ def live_bytes(levels: Levels, memtables: Memtables, ranges: Sequence[tuple[byte
             first, last = table.block_of(start), table.blocks if table.last_key < end else table.block_of(end)
             block = first + (last - first) * (offset - offsets[index]) // (offsets[index + 1] - offsets[index])
             entries = list(zip(*table.entries(block), strict=True))
-            sample = entries[:: -max(len(entries) // _KEYS_PER_BLOCK, 1)]
+            sample = entries[:: -max(len(entries) // KEYS_PER_BLOCK, 1)]
             live_blocks += sum(
                 len(key) + len(record)
                 for key, record in sample
@@ -191,18 +218,19 @@ def _overlapping(runs: tuple[Run, ...], table: Table, excluded: Collection[int])
     return tuple(parts)
 
 
-def _sample(table: Table, newer: tuple[Run, ...], key_range: tuple[bytes, bytes] | None) -> tuple[float, int]:
-    """Estimate the share of a table's bytes that are hidden or deleted. Also return the size of the sample."""
-    garbage, read_bytes = 0.0, 0
-    for block, weight in Counter(table.evenly_spaced_blocks(_SAMPLED_BLOCKS, key_range)).items():
-        keys, records = table.entries(block)
-        sizes = [len(key) + len(record) for key, record in zip(keys, records, strict=True)]
-        # The sample runs backwards, because a large record ends its block.
-        sample = range(len(keys) - 1, -1, -max(len(keys) // _KEYS_PER_BLOCK, 1))
-        dead = [at for at in sample if table.is_deleted(keys[at]) or _contains(newer, keys[at])]
-        garbage += weight * sum(sizes[at] for at in dead) / max(sum(sizes[at] for at in sample), 1)
-        read_bytes += sum(sizes)
-    return garbage / _SAMPLED_BLOCKS, read_bytes
+def _may_have_shrunk(table: Table, newer: tuple[Run, ...]) -> bool:
+    """Return whether ``table`` has large records, and the ``newer`` runs have smaller ones. This needs no read."""
+    mean_bytes, newer_tables = _mean_entry_bytes([table]), [each for run in newer for each in run.tables]
+    return mean_bytes > SMALL_RECORD_BYTES and 0 < _mean_entry_bytes(newer_tables) <= _SHRUNKEN_SIZE_SHARE * mean_bytes
+
+
+def _bytes_above(table: Table, newer: tuple[Run, ...]) -> int:
+    """Estimate the size that the ``newer`` runs have in the key range of ``table``."""
+    return sum(each.approximate_bytes(table.first_key, table.last_key + b"\0") for run in newer for each in run.tables)
+
+
+def _mean_entry_bytes(tables: Sequence[Table]) -> float:
+    return sum(table.meta.data_bytes for table in tables) / max(sum(table.meta.entries for table in tables), 1)
 
 
 def _contains(runs: tuple[Run, ...], key: bytes) -> bool:

@@ -8,6 +8,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
+from kvbus_storage.table.table import Table
 from tests.unit.storage.lsm_workload import Clock, LateWorker, opened, settle, state_of
 
 PLAIN = EngineOptions(
@@ -157,12 +158,101 @@ def test_idle_engine_frees_large_values_that_few_entries_hide(is_overwritten: bo
 def test_busy_engine_frees_nearly_dead_tables_after_some_minutes() -> None:
     clock = Clock()
     engine, worker, large = with_large_values_among_small_keys(clock)
-    engine.purge(large)
+    engine.apply(large, [bytes(50_000)] * len(large))
     engine.flush()
     sizes = []
     for number in range(70):
         engine.apply([b"~%d" % number], [bytes(5000)])
         pass_time(engine, worker, clock, 10)
         sizes.append(engine.stats()["table_bytes"])
-    assert sizes[30] > 2_000_000
-    assert sizes[-1] < 500_000
+    assert sizes[30] > 4_000_000
+    assert sizes[-1] < 2_500_000
+
+
+TIERED = replace(PLAIN, level1_bytes=1 << 18, guard_bytes=1 << 16)
+LARGE_KEYS, LARGE_BYTES = [key(number) for number in range(250)], 8000
+
+
+def with_large_values(options: EngineOptions, clock: Clock) -> tuple[LsmEngine, LateWorker]:
+    engine, worker = opened(MemoryDisk(), options, clock)
+    for half in (LARGE_KEYS[::2], LARGE_KEYS[1::2]):
+        engine.apply(half, [bytes(LARGE_BYTES)] * len(half))
+        engine.flush()
+        settle(engine, worker)
+    engine.compact()
+    pass_time(engine, worker, clock, 5)
+    return engine, worker
+
+
+def write_lightly(engine: LsmEngine, worker: LateWorker, clock: Clock, seconds: int) -> None:
+    for number in range(seconds // 10):
+        engine.apply([b"~%d" % number], [bytes(5000)])
+        pass_time(engine, worker, clock, 10)
+
+
+@pytest.fixture
+def blocks_read(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """List the table and the number of each block that the event loop reads."""
+    original, blocks = Table._read_block, []
+    monkeypatch.setattr(Table, "_read_block", lambda self, at: blocks.append((self.number, at)) or original(self, at))
+    return blocks
+
+
+@pytest.mark.parametrize("options", [TIERED, replace(PLAIN, level1_bytes=1 << 22)], ids=["tiered", "levelled"])
+@pytest.mark.parametrize("is_put_flushed", [False, True])
+def test_deletes_of_small_keys_do_not_rewrite_large_values(options: EngineOptions, is_put_flushed: bool) -> None:
+    clock = Clock()
+    engine, worker = with_large_values(options, clock)
+    before, small = engine.stats()["compacted_bytes"], range(1000, 1100)
+    write(engine, small)
+    if is_put_flushed:
+        engine.flush()
+    purge(engine, small)
+    engine.flush()
+    pass_time(engine, worker, clock, 60)
+    assert engine.stats()["compacted_bytes"] - before < 50_000
+
+
+@pytest.mark.parametrize("percent", [35, 55, 70, 100])
+@pytest.mark.parametrize("new_bytes", [None, 10, 2000, 4000])
+def test_large_values_that_shrink_under_light_writes_return_their_space(percent: int, new_bytes: int | None) -> None:
+    clock = Clock()
+    engine, worker = with_large_values(TIERED, clock)
+    changed = LARGE_KEYS[: len(LARGE_KEYS) * percent // 100]
+    if new_bytes is None:
+        engine.purge(changed)
+    else:
+        engine.apply(changed, [bytes(new_bytes)] * len(changed))
+    expected = state_of(engine)
+    engine.flush()
+    write_lightly(engine, worker, clock, 30)
+    assert engine.stats()["table_bytes"] <= 1.5 * sum(map(len, expected.values())) + 20_000
+    assert state_of(engine).items() >= expected.items()
+
+
+def test_overwrites_of_equal_size_cause_no_search_under_writes(blocks_read: list[tuple[int, int]]) -> None:
+    clock = Clock()
+    engine, worker = with_large_values(TIERED, clock)
+    before = engine.stats()["compactions"]
+    engine.apply(LARGE_KEYS[:80], [bytes(LARGE_BYTES)] * 80)
+    engine.flush()
+    write_lightly(engine, worker, clock, 60)
+    assert (engine.stats()["compactions"], blocks_read) == (before, [])
+
+
+@pytest.mark.parametrize("flushed", [[b"~other"], [b"0", b"g"]], ids=["elsewhere", "around"])
+def test_flush_does_not_make_the_engine_read_its_tables_again(
+    flushed: list[bytes], blocks_read: list[tuple[int, int]]
+) -> None:
+    clock = Clock()
+    engine, worker = with_large_values(TIERED, clock)
+    engine.apply(LARGE_KEYS[:20], [bytes(LARGE_BYTES)] * 20)
+    engine.flush()
+    pass_time(engine, worker, clock, 60)
+    assert blocks_read
+    blocks_read.clear()
+    engine.apply(flushed, flushed)
+    engine.flush()
+    pass_time(engine, worker, clock, 60)
+    # Only a table that nothing has overlapped before is sampled now.
+    assert len({number for number, _ in blocks_read}) <= (0 if len(flushed) == 1 else 3)
