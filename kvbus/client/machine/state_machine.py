@@ -8,6 +8,7 @@ Invariants:
   that a node rejected, without applying it, with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
 - The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
 - Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
+- The bytes that a node has not answered are limited. See :mod:`kvbus.client.machine.unanswered_bytes`.
 - The renewal of a lock waits for no other operation, and no limit on their number applies to it.
 
 The life cycle of an operation::
@@ -57,6 +58,7 @@ from kvbus.client.machine.timeouts import (
     unknown_outcome,
     unreachable,
 )
+from kvbus.client.machine.unanswered_bytes import SMALL_REQUEST_BYTES, UnansweredBytes
 from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
@@ -111,6 +113,7 @@ class _Request(NamedTuple):
     sent_at: float
     # The Raft group of a write that is routed to the leader.
     raft_group: int | None
+    size_bytes: int
 
 
 def _is_pinned(operation: Operation) -> bool:
@@ -209,6 +212,7 @@ class ClientMachine:
         self._delayed: list[Operation] = []
         self._key_orders = KeyOrders()
         self._in_flight: dict[int, _Request] = {}
+        self._unanswered = UnansweredBytes()
         # The id of the latest increment request, by keyspace and key. A sweep removes the completed ones.
         self._latest_increments: dict[tuple[str, bytes | None], int] = {}
         self._open_operations = 0
@@ -247,6 +251,7 @@ class ClientMachine:
             or self._key_orders.renewals
             or self.watches.running
             or self._health.awaits_verdict
+            or self._unanswered.may_release
         )
 
     @property
@@ -255,7 +260,7 @@ class ClientMachine:
         has_work = bool(self._waiting) or (
             bool(self._submitted) and not (self.watches.is_holding or self._health.confirming)
         )
-        if has_work and self.links.any_up and self._has_room():
+        if self._unanswered.may_release or (has_work and self.links.any_up and self._has_room()):
             return True
         return self._handshakes.is_due or self.watches.is_due or self._health.is_due or bool(self._key_orders.renewals)
 
@@ -300,6 +305,8 @@ class ClientMachine:
                 self._waiting += discovery.due_requests(now)
         if self._key_orders.renewals:
             self._send_renewals(table, sends, now)
+        if self._unanswered.may_release:
+            self._waiting[:0] = self._unanswered.release()
         waiting = self._waiting
         if not (waiting and self.links.any_up and self._has_room()):
             return sends
@@ -401,14 +408,18 @@ class ClientMachine:
                     address = self._route_increment(first, request_id, address, now)
                 if raft_group is not None:
                     with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
-            body = frame.encode(request_id, now, with_leader)
-            if len(body) > REQUEST_BYTES:
-                too_large.append((frame, f"the request has {len(body)} bytes; the limit is {REQUEST_BYTES}"))
+            if self._unanswered.nodes and self._hold(address, frame, now):
                 continue
+            body = frame.encode(request_id, now, with_leader)
+            if (size_bytes := len(body)) > SMALL_REQUEST_BYTES:
+                if size_bytes > REQUEST_BYTES:
+                    too_large.append((frame, f"the request has {size_bytes} bytes; the limit is {REQUEST_BYTES}"))
+                    continue
+                self._unanswered.record_sent(address, frame, size_bytes)
             deadline = first.deadline
             if is_burst:
                 deadline += min(first.params.deadline_ms, DEFAULT_DEADLINE_MS) / 1000 * _BURST_MARGIN_SHARE
-            in_flight[request_id] = _Request(address, frame, deadline, now, raft_group)
+            in_flight[request_id] = _Request(address, frame, deadline, now, raft_group, size_bytes)
             self._open_operations += len(operations)
             sends.append(Send(address, request_id, body))
             if ClientMachine.on_send is not None:
@@ -417,6 +428,18 @@ class ClientMachine:
             self._waiting[:0] = unsent
         for frame, message in too_large:
             self._split_frame(frame, TooLarge(message), now)
+
+    def _hold(self, address: str, frame: Frame, now: float) -> bool:
+        """Keep a large frame back if its node has too many unanswered bytes. Return whether it was kept."""
+        first = frame.operations[0]
+        if not self._unanswered.is_full(address, frame) or _is_pinned(first) or _is_renewal(first):
+            return False
+        # A batch knows most of its size, which saves encoding it twice.
+        size_bytes = frame.size_bytes if frame.size_bytes > SMALL_REQUEST_BYTES else len(frame.encode(0, now))
+        if size_bytes <= SMALL_REQUEST_BYTES:
+            return False
+        self._unanswered.hold(address, frame, self._key_orders.requeue(with_gets(frame)), size_bytes)
+        return True
 
     def _split_frame(self, frame: Frame, refusal: ClientError, now: float) -> None:
         """Send the operations of a refused frame one by one. If the frame has only one operation, fail it."""
@@ -613,11 +636,30 @@ class ClientMachine:
             self._leave_silent_nodes(now)
         if latest := self._latest_increments:
             self._latest_increments = {name: number for name, number in latest.items() if number in self._in_flight}
+        if self._unanswered.nodes:
+            self._sweep_held(now)
         self._admit(now)
         if self._waiting:
             self._handshakes.check_due(now)
             self._expire_waiting(now)
         self._fail_queued(self._key_orders.overdue(now))
+
+    def _sweep_held(self, now: float) -> None:
+        """Fail the held operations by the rule of :meth:`_expire_waiting`, and move others away from avoided nodes."""
+        oldest_sent_at: dict[str, float] = {}
+        for request in self._in_flight.values():
+            if request.size_bytes > SMALL_REQUEST_BYTES and not _is_pinned(request.frame.operations[0]):
+                oldest_sent_at.setdefault(request.address, request.sent_at)
+
+        def is_overdue(address: str, operation: Operation) -> bool:
+            reply_at = now + (now - oldest_sent_at.get(address, now))
+            return operation.deadline <= reply_at and is_past_halfway(operation, now)
+
+        overdue = self._unanswered.remove(is_overdue)
+        for operation in overdue:
+            operation.settle(queue_timeout())
+        self._unblock_each(overdue)
+        self._waiting[:0] = self._unanswered.release(lambda address: not self.links.is_usable(address, now))
 
     def _suspect_late_node(self, address: str, sent_at: float, now: float) -> None:
         """Prefer other nodes, because this one has not replied in time to a request that was sent at ``sent_at``."""
@@ -663,7 +705,8 @@ class ClientMachine:
         self.watches.close()
         self._direct_gets.close(closed_in_flight())
         queued = *self._key_orders.renewals, *self._key_orders.overdue(inf)
-        for operation in (*self._submitted, *self._waiting, *self._delayed, *queued):
+        held = self._unanswered.remove(lambda address, operation: True)
+        for operation in (*self._submitted, *self._waiting, *self._delayed, *held, *queued):
             operation.settle(Unreachable("the client was closed before the request was sent"))
         self._submitted, self._waiting, self._delayed, self._key_orders.renewals = [], [], [], []
         for request_id in list(self._in_flight):
@@ -690,7 +733,7 @@ class ClientMachine:
     def _reject_surplus(self, operations: list[Operation]) -> None:
         """Count the pending operations, and remove and fail those of ``operations`` that exceed the limit."""
         pending = self._open_operations + len(self._waiting) + len(self._delayed) + self._key_orders.waiting()
-        self._room = max(0, MAX_PENDING_OPERATIONS - pending)
+        self._room = max(0, MAX_PENDING_OPERATIONS - pending - self._unanswered.count_held())
         surplus = operations[self._room :]
         operations[self._room :] = filter(_is_renewal, surplus)
         for operation in filterfalse(_is_renewal, surplus):
@@ -802,6 +845,8 @@ class ClientMachine:
     def _close(self, request_id: int) -> _Request:
         request = self._in_flight.pop(request_id)
         self._open_operations -= len(request.frame.operations)
+        if request.size_bytes > SMALL_REQUEST_BYTES:
+            self._unanswered.record_ended(request.address, request.frame, request.size_bytes)
         return request
 
     def _unblock_each(self, operations: Sequence[Operation]) -> None:
