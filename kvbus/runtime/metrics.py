@@ -344,6 +344,7 @@ _NODE_COUNTERS = {
 """Each name, with the suffix ``_total``, is an attribute of ``node.metrics``."""
 _RUNTIME_HELP = {
     "dropped_replies_total": "Replies dropped because the client had disconnected or was not reading.",
+    "client_pauses_total": "Times that the node has paused a client that sent faster than the node could read.",
     "dropped_peer_messages_total": "Peer messages dropped because they were invalid, too large or undeliverable.",
     "peer_refusals_total": "Peer handshakes that this node refused.",
     "unauthorized_total": "Requests rejected because the client lacked permission.",

@@ -13,7 +13,7 @@ from contextlib import suppress
 from ctypes import CDLL, c_long
 from dataclasses import dataclass
 from math import inf
-from threading import Thread
+from threading import Lock, Thread
 from time import monotonic, sleep, thread_time
 
 import zmq
@@ -30,17 +30,21 @@ from kvbus.runtime.transport.kernel_connections import (
 MAX_UNREAD_BYTES = 32 << 20
 """The most bytes that all clients together may send while the event loop does not empty the client socket.
 
-The free space of the request queue takes its place if that is larger. A long pause can make a client's heartbeat time
-out, so a burst that the node has room for must not be paused.
+The free space of the request queue takes its place if that is larger, so a burst that has room is not paused.
 """
 PAUSE_SECONDS = 0.5
 """How long a client stays paused after the event loop has last taken a request of its flood.
-
-The client gets no further replies during this time, so the pause must end before its heartbeat times out.
 """
+_REPORT_SECONDS = 0.2
+"""The interval between the reports to a paused client. Its pings wait behind its data, so they get no answer."""
 _POLL_SECONDS = 0.02
 _ALERT_POLL_SECONDS, _ALERT_SECONDS = 0.002, 5.0
 """Clients that have reached the limit will do so again, so the thread then polls more often and always counts."""
+_LASTING_SECONDS = 1.0
+"""The lower limit prolongs that time only if its pauses follow each other for this long without a gap.
+
+A single batch can reach that limit, so an ordinary load would otherwise keep the engine's caches empty for ever.
+"""
 _ALERT_BYTES, _ALERT_QUEUE_BYTES = 8 << 20, MAX_BYTES // 2
 """The limit and the request queue's capacity during that time.
 
@@ -54,7 +58,7 @@ _SURGE_BYTES, _SURGE_SECONDS = 8 << 20, 0.2
 On a fast link, the usual interval would let a hundred megabytes arrive before the first pause.
 """
 _TURN_SECONDS = 1.0
-"""A client that has been paused for this long need not wait for its turn, because its heartbeat would time out."""
+"""A client that has been paused for this long need not wait for its turn, so a full queue cannot starve it."""
 _POLL_COST_FACTOR = 10
 """With thousands of connections, the interval between two polls grows to this multiple of a poll's CPU time."""
 _CLOCK_PROCESS_CPUTIME_ID = 2
@@ -94,10 +98,16 @@ class BackPressure:
 
     Attributes:
         has_drained: The event loop sets this whenever it finds the socket empty, and the thread resets it.
+        socket_lock: The event loop holds this while it uses the client socket. While the loop is blocked elsewhere, the
+            thread uses the socket to keep the connections of paused clients alive.
+        pauses_total: The number of pauses so far.
     """
 
-    def __init__(self, queue: RequestQueue) -> None:
+    def __init__(self, queue: RequestQueue, send_report: Callable[[int], None]) -> None:
         self.has_drained = True
+        self.socket_lock = Lock()
+        self.pauses_total = 0
+        self._send_report, self._reported_at = send_report, -inf
         self._queue, self._resident_bytes = queue, resident_meter()
         self._is_running = False
         self._port = 0
@@ -108,6 +118,7 @@ class BackPressure:
         self._throttles: dict[int, _Throttle] = {}
         self._received: dict[int, int] | None = None
         self._unread: Counter[int] = Counter()
+        self._pausing_since = inf
         # The queue's free space when the count began. The requests that have entered the queue since are in the count.
         self._room_bytes = queue.free_bytes()
 
@@ -123,8 +134,16 @@ class BackPressure:
             Thread(target=self._run, args=[highest_descriptor], name="back-pressure", daemon=True).start()
 
     def stop(self) -> None:
-        """Let the thread resume all clients and exit."""
-        self._is_running = False
+        """Let the thread resume all clients and exit. It no longer uses the socket after this call."""
+        with self.socket_lock:
+            self._is_running = False
+
+    def keep_alive(self, interval_seconds: float = _REPORT_SECONDS) -> None:
+        """Send the paused clients a sign of life if one is due. The caller must hold ``socket_lock``."""
+        if self._throttles and self._is_running and monotonic() >= self._reported_at + interval_seconds:
+            self._reported_at = monotonic()
+            for descriptor in list(self._throttles):
+                self._send_report(descriptor)
 
     def flood_bytes(self, now: float) -> int:
         """Return the memory to set aside for requests, which is 0 unless clients have recently sent too many bytes."""
@@ -154,6 +173,12 @@ class BackPressure:
                 self._apply_reports()
                 self._limit_unread_bytes(received_bytes_by_descriptor(self._port, highest_descriptor()))
                 self._poll_throttles()
+                # A send can consume the notification of new requests, so the thread steps in only if the loop is late.
+                if self._throttles and self.socket_lock.acquire(blocking=False):
+                    try:
+                        self.keep_alive(2 * _REPORT_SECONDS)
+                    finally:
+                        self.socket_lock.release()
             seconds = _ALERT_POLL_SECONDS if is_watching else _POLL_SECONDS
             seconds = max(seconds, (thread_time() - started_at) * _POLL_COST_FACTOR)
             # Receiving costs CPU time, so a process that uses none needs no poll, and an idle node is never woken.
@@ -180,10 +205,13 @@ class BackPressure:
                 self._release(descriptor)
                 earlier = 0
             self._unread[descriptor] += total - earlier
-        limit = _ALERT_BYTES if monotonic() < self._alert_until else max(MAX_UNREAD_BYTES, self._room_bytes)
+        now, usual_limit = monotonic(), max(MAX_UNREAD_BYTES, self._room_bytes)
+        limit = _ALERT_BYTES if now < self._alert_until else usual_limit
         if self._unread.total() <= limit:
             return
-        self._alert_until = monotonic() + _ALERT_SECONDS
+        self._pausing_since = min(self._pausing_since, now)
+        if self._unread.total() > usual_limit or now >= self._pausing_since + _LASTING_SECONDS:
+            self._alert_until = now + _ALERT_SECONDS
         # The clients that continue hold at most half of the limit together.
         light_bytes = limit / (2 * len(self._unread))
         for descriptor in received:
@@ -206,6 +234,9 @@ class BackPressure:
         if not connection.has_port(self._port):
             connection.close()
             return None
+        if not self._throttles:
+            self._reported_at = monotonic()
+        self.pauses_total += 1
         throttle = _Throttle(connection, monotonic(), -inf, connection.received_bytes() + MAX_WINDOW_BYTES)
         return self._throttles.setdefault(descriptor, throttle)
 
@@ -220,6 +251,8 @@ class BackPressure:
         If all clients resumed together, or while the queue is more than half full, the node would spend its time and
         memory on requests that it must refuse.
         """
+        if not self._throttles and self._unread.total() <= _ALERT_BYTES:
+            self._pausing_since = inf
         self.has_drained, self._received, self._room_bytes = False, None, self._queue.free_bytes()
         self._reports.clear()
         self._unread.clear()

@@ -104,6 +104,10 @@ class ClientConnections:
         if self._unreported:
             tick.disconnected, tick.is_routine, self._unreported = self._unreported, False, []
 
+    def names_at(self, descriptor: int) -> list[bytes]:
+        """Return the names under which the open connection with this descriptor has sent requests."""
+        return [self._origins[sender].routing_id for sender in self._senders_by_descriptor.get(descriptor, ())]
+
     def next_serial(self) -> int:
         """Return the serial number for a new handshake.
 

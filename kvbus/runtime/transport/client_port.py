@@ -67,7 +67,7 @@ class ClientPort:
         self._metrics = metrics
         self._unread_replies = UnreadReplies()
         self._queue = queue
-        self.back_pressure = BackPressure(queue)
+        self.back_pressure = BackPressure(queue, self._report_to_paused)
         self._now = 0.0
         # The number of consecutive attempts to drain the socket that have run out of time.
         self._floods = 0
@@ -245,12 +245,21 @@ class ClientPort:
         if reassembly is None:
             reassembly = reassemblies[origin.routing_id] = Reassembly(int(self._socket.getsockopt(zmq.MAXMSGSIZE)))
         if reassembly.claim_report(monotonic()) and (route := self._routes.get(origin.routing_id)):
-            # A client that has disconnected, or whose queue is full of replies, needs no report.
-            with suppress(zmq.ZMQError):
-                self._send(route, _NOBLOCK_SNDMORE)
-                self._send(CLIENT_MARKER, _NOBLOCK)
+            self._send_report(route)
         try:
             return reassembly.add(fragment)
         except ValueError:
             self._request_parser.refuse_frames(origin, 2)
             return None
+
+    def _report_to_paused(self, descriptor: int) -> None:
+        """Send a report to a paused client. Only a client that has sent a fragment understands it."""
+        for name in self._connections.names_at(descriptor):
+            if name in self._connections.reassemblies:
+                self._send_report(self._routes[name])
+
+    def _send_report(self, route: bytes) -> None:
+        # A client that has disconnected, or whose queue is full of replies, needs no report.
+        with suppress(zmq.ZMQError):
+            self._send(route, _NOBLOCK_SNDMORE)
+            self._send(CLIENT_MARKER, _NOBLOCK)

@@ -188,6 +188,7 @@ class ZmqTransport:
             self._client_socket, request_queue, client_side.reply_bytes, metrics, self._connections
         )
         self._back_pressure = self._client_port.back_pressure
+        self._client_lock = self._back_pressure.socket_lock
         self._peer_port = peer_port(
             self._context,
             self._peer_socket,
@@ -256,9 +257,11 @@ class ZmqTransport:
         # Read from clients first and from peers second. If a peer sent a write before a client did, both writes are
         # then in the same tick, and the node stores the peer's write first.
         if self._has_client_backlog or self._client_signals(0):
-            self._receive_requests(tick, True)
+            with self._client_lock:
+                self._receive_requests(tick, True)
         elif self._request_queue.count:
-            self._receive_requests(tick, False)
+            with self._client_lock:
+                self._receive_requests(tick, False)
         else:
             self._back_pressure.has_drained = True
         if self._faulty_port is not None:
@@ -297,18 +300,19 @@ class ZmqTransport:
 
     def send_replies(self, calls: Sequence[Call]) -> None:
         """Send the replies to clients."""
-        for call in calls:
-            self._client_port.reply(call)
-        self._request_queue.finish(calls, monotonic())
-        if self._request_queue.count:
-            # The replies may have made room for queued requests.
-            self.has_pending_input = True
-        # A send can consume the edge-triggered notification of new requests.
-        if ready := zmq_poll(self._client_inputs, 0):
-            self.has_pending_input = self._has_client_backlog = True
-            if self._monitor in ready:
-                # The poll may have freed the routing id of a closed connection, which no later reply may use.
-                self._connections.poll(is_drained=False)
+        with self._client_lock:
+            for call in calls:
+                self._client_port.reply(call)
+            self._request_queue.finish(calls, monotonic())
+            if self._request_queue.count:
+                # The replies may have made room for queued requests.
+                self.has_pending_input = True
+            # A send can consume the edge-triggered notification of new requests.
+            if ready := zmq_poll(self._client_inputs, 0):
+                self.has_pending_input = self._has_client_backlog = True
+                if self._monitor in ready:
+                    # The poll may have freed the routing id of a closed connection, which no later reply may use.
+                    self._connections.poll(is_drained=False)
 
     def send_peers(self, messages: Mapping[NodeIndex, Sequence[bytes]]) -> bool:
         """Send one multipart message to each peer. Return False if a link is down or its queue is full."""
@@ -362,8 +366,10 @@ class ZmqTransport:
 
     def poll(self, now: float) -> bool:
         """Process connection events and handshakes. Return whether a link has changed."""
-        if self._authenticator is not None:
-            self._authenticator.poll(now, self._connections.next_serial)
+        with self._client_lock:
+            if self._authenticator is not None:
+                self._authenticator.poll(now, self._connections.next_serial)
+            self._back_pressure.keep_alive()
         # A handshake reads the monitor, and may find closed connections there. A refusal can consume a notification.
         self._has_client_backlog = self._has_peer_backlog = True
         self._gossip_port.poll(now)
@@ -409,6 +415,7 @@ class ZmqTransport:
         """Return the counters of dropped messages, rejections and injected faults, and the state of the rules."""
         return {
             "dropped_replies_total": self._client_port.dropped_replies_total,
+            "client_pauses_total": self._back_pressure.pauses_total,
             "dropped_peer_messages_total": self._peer_port.dropped_messages_total,
             "peer_refusals_total": self._peer_port.refusals_total,
             "unauthorized_total": self._unauthorized_total,

@@ -79,6 +79,7 @@ FAMILIES = {
     "kvbus_compaction_seconds": "summary",
     "kvbus_build_info": "gauge",
     "kvbus_dropped_replies": "counter",
+    "kvbus_client_pauses": "counter",
     "kvbus_dropped_peer_messages": "counter",
     "kvbus_peer_refusals": "counter",
     "kvbus_refused_connections": "counter",

@@ -37,9 +37,10 @@ class FakeQueue:
 
 
 @contextmanager
-def watched_router(host="127.0.0.1", segment_bytes=0, queue=None, **options):
+def watched_router(host="127.0.0.1", segment_bytes=0, queue=None, send_report=lambda descriptor: None, **options):
     """Yield the back-pressure of a node whose event loop never empties its socket, the socket, and a way to connect."""
-    pressure, context, settings = BackPressure(queue or FakeQueue()), open_context(), SocketSettings(**options)
+    pressure = BackPressure(queue or FakeQueue(), send_report)
+    context, settings = open_context(), SocketSettings(**options)
     router = open_socket(context, zmq.ROUTER, settings)
     router.setsockopt(zmq.RCVTIMEO, 10_000)
     port = router.bind_to_random_port(f"tcp://{host}")
@@ -189,11 +190,38 @@ def test_clients_together_cannot_fill_the_memory_of_a_blocked_node_and_a_light_c
 @pytest.mark.parametrize(("sent_mib", "queued_mib", "is_flood"), [(60, 50, False), (70, 0, True)])
 def test_only_a_burst_that_exceeds_the_queue_is_a_flood(sent_mib, queued_mib, is_flood):
     queue, closed_descriptor = FakeQueue(), 1 << 20
-    pressure = BackPressure(queue)
+    pressure = BackPressure(queue, lambda descriptor: None)
     pressure._limit_unread_bytes({closed_descriptor: 0})
     queue.used_bytes = queued_mib << 20
     pressure._limit_unread_bytes({closed_descriptor: sent_mib << 20})
     assert (pressure.flood_bytes(monotonic()) > 0) == is_flood
+
+
+@pytest.mark.parametrize(("has_gaps", "lasts"), [(True, False), (False, True)])
+def test_flood_lasts_only_while_its_pauses_have_no_gaps(has_gaps, lasts, monkeypatch):
+    pressure, closed_descriptor, now = BackPressure(FakeQueue(), lambda descriptor: None), 1 << 20, 0.0
+    monkeypatch.setattr("kvbus.runtime.transport.back_pressure.monotonic", lambda: now)
+    for step, sent_mib in enumerate([110, *[25] * 20]):
+        now = step / 2
+        pressure._limit_unread_bytes({closed_descriptor: 0})
+        pressure._limit_unread_bytes({closed_descriptor: sent_mib << 20})
+        pressure._start_round()
+        if has_gaps:
+            pressure._start_round()
+    assert (pressure.flood_bytes(now) > 0) == lasts
+
+
+def test_thread_reports_to_a_paused_client_only_while_the_loop_does_not_use_the_socket(monkeypatch):
+    monkeypatch.setattr("kvbus.runtime.transport.back_pressure.PAUSE_SECONDS", 60.0)
+    monkeypatch.setattr("kvbus.runtime.transport.back_pressure._REPORT_SECONDS", 0.01)
+    has_reported = Event()
+    with watched_router(send_report=lambda descriptor: has_reported.set()) as (pressure, router, connect):
+        with pressure.socket_lock:
+            dealer, _ = paused_dealer(pressure, router, connect)
+            assert not has_reported.wait(0.2)
+        assert has_reported.wait(10)
+        assert pressure.pauses_total == 1
+        dealer.close()
 
 
 def test_bytes_are_counted_as_soon_as_the_process_grows_quickly(monkeypatch):
