@@ -178,8 +178,11 @@ class LossMonitor:
             return True
         remains = self._with_known_loss(group, remains)
         if not remains.has_lost:
-            # Emptied nodes that meet only each other could otherwise found the group a second time.
-            return remains.last_index > 0 or not self._is_unconfirmed()
+            # Emptied nodes that meet only each other could otherwise found the group a second time. A new cluster must
+            # still start while one member is faulty.
+            return (
+                remains.last_index > 0 or not self._is_unconfirmed() or self._readiness.unmet_members().bit_count() == 1
+            )
         if self.poll_at == inf:
             return False
         own = DirectoryReport(self._directory_id(), self._has_lost(), False, False, {group: remains})

@@ -130,7 +130,12 @@ class GroupEvidence:
             return Outcome.LOST
         if is_decided or self.keeps_committed_entries():
             return None
-        return Outcome.INCOMPLETE if has_data else Outcome.LOST
+        return Outcome.INCOMPLETE if self._has_original_data() else Outcome.LOST
+
+    def _has_original_data(self) -> bool:
+        """Return whether an owner has data, other than that of a group which emptied owners may have founded again."""
+        replicas = [(report, report.groups[self.group]) for report in self.reports.values()]
+        return any(each.has_data and not (each.has_lost and report.is_emptied) for report, each in replicas)
 
     def _newest_usable_position(self, witnesses: Collection[NodeIndex]) -> tuple[int, int]:
         """Return the newest entry that an owner has, or that it can get from the log of a witness."""
@@ -141,12 +146,17 @@ class GroupEvidence:
         return max((each.position for each in with_data + suppliers), default=(0, 0))
 
     def _has_majority_of_volumes(self, loss: GroupLoss, witnesses: Collection[NodeIndex]) -> bool:
-        """Return whether a majority has its log, in a directory that was not already outdated at the ``loss``."""
+        """Return whether a majority has its log, in a directory that was not already outdated at the ``loss``.
+
+        An outdated directory with data must be replaced too, because it may belong to another history of the group.
+        """
         replicas = {
             node: report.groups[self.group]
             for node, report in self.reports.items()
             if loss.directories.get(node) != report.directory_id
         }
+        if any(report.groups[self.group].has_data for node, report in self.reports.items() if node not in replicas):
+            return False
         count = sum(each.last_index > 0 if node in witnesses else each.has_data for node, each in replicas.items())
         return 2 * count > self.size
 

@@ -119,6 +119,37 @@ def test_emptied_owners_found_no_new_group_before_they_have_met_the_other_member
     assert losses_of(world, survivor).groups_with(Outcome.LOST)
 
 
+@pytest.mark.parametrize("ending", [RETURN, ACCEPT])
+def test_loss_is_found_when_the_only_member_that_remembers_returns(ending):
+    cluster = Cluster()
+    assert cluster.write(3)
+    world = cluster.world
+    world.kill(cluster.bystander)
+    volumes = start_empty(world, cluster.owners)
+    for _ in range(10):
+        world.client(cluster.owners[0]).put(b"interim", b"kept")
+    world.start(cluster.bystander)
+    cluster.run()
+    assert cluster.missing().details["cause"] == "data_lost"
+    if ending == ACCEPT:
+        cluster.accept_loss()
+        assert read(world, cluster.bystander, [b"interim"]) == [[b"kept"]]
+    else:
+        for name, volume in volumes.items():
+            cluster.start_on(name, volume)
+            cluster.run()
+        assert cluster.missing() == set()
+    assert cluster.write()
+
+
+def test_new_cluster_serves_the_groups_that_do_not_need_its_one_missing_member():
+    world = World(4, partitions=1, raft_groups=1, keyspaces={"default": Keyspace(name="default", mode="cp")})
+    owners = world.owners("default", b"")
+    world.kill(min({*world.names} - {*owners}))
+    world.timeline.run(5)
+    assert world.client(owners[0]).put(b"first", b"").rev < 10
+
+
 def test_loss_outlives_a_restart_of_all_nodes():
     cluster, volumes = lost_group()
     for name in cluster.world.names:

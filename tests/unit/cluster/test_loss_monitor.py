@@ -69,14 +69,15 @@ def test_emptied_replica_votes_only_on_current_reports_of_an_intact_majority(dou
 @pytest.mark.parametrize(
     ("remains", "options", "unmet", "may_vote"),
     [
-        (NEW, {"is_new": True}, 0b100, False),
-        (NEW, {"epoch": 1}, 0b100, False),
+        (NEW, {"is_new": True}, 0b110, False),
+        (NEW, {"epoch": 1}, 0b110, False),
+        (NEW, {"is_new": True}, 0b100, True),
         (NEW, {"is_new": True}, 0, True),
-        (NEW, {}, 0b100, True),
-        (INTACT._replace(is_learner=True), {"is_new": True}, 0b100, True),
+        (NEW, {}, 0b110, True),
+        (INTACT._replace(is_learner=True), {"is_new": True}, 0b110, True),
     ],
 )
-def test_directory_that_may_be_new_founds_no_group_before_it_has_met_all_members(remains, options, unmet, may_vote):
+def test_directory_that_may_be_new_founds_no_group_while_two_members_are_unmet(remains, options, unmet, may_vote):
     node = Node(remains, **options)
     node.unmet = unmet
     assert node.may_vote() is may_vote

@@ -129,6 +129,13 @@ def test_image_that_was_outdated_at_the_loss_is_no_returned_volume():
     assert outcome([VOLUME, ROLLED_BACK, EMPTIED], recorded(LOST, ["a", "v1", "v2"])) is None
 
 
+def test_data_that_emptied_owners_have_written_is_not_taken_for_the_original():
+    group = evidence([VOLUME] * 3)
+    reports = {node: report._replace(is_emptied=True) for node, report in group.reports.items()}
+    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is LOST
+    assert outcome([VOLUME] * 3, recorded(LOST, ["a", "b", "v2"])) is None
+
+
 def test_decision_is_made_once_for_each_set_of_directories():
     assert outcome([EMPTIED, EMPTIED], recorded(ACCEPTED, ["v0", "v1"])) is None
     assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "v1"], term=3)) is None
