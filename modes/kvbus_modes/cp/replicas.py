@@ -143,7 +143,8 @@ class Replicas:
             self.rebalancer.create_voters(self._context.unused_in_epoch)
             may_have_lost_votes = False
         self.rebalancer.apply_topology(now, self.output, may_have_lost_votes=may_have_lost_votes)
-        if len(self._topology.members) == 1:
+        # A copy may be from before other members joined, which need some time to connect.
+        if len(self._topology.members) == 1 and not may_have_lost_votes:
             for group in self.groups.values():
                 group.skip_election_timeout(now)
         if may_have_lost_votes:

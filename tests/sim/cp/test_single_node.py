@@ -26,3 +26,14 @@ def test_stop_does_not_wait_for_a_transfer_of_the_leadership():
     world.stop("n1")
     world.timeline.run(0.3)
     assert (node.stopping, node.pending()) == (True, 0)
+
+
+def test_copied_directory_waits_for_members_that_may_have_joined_since():
+    world = started()
+    world.client().put(b"key", b"value")
+    world.kill("n1")
+    world.processes["n1"].disk.restamp()
+    world.start("n1")
+    world.timeline.run(0.5)
+    assert world.processes["n1"].node.modes["cp"].leaders() == {}
+    assert world.client().get(b"key").value == b"value"
