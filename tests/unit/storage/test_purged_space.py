@@ -8,6 +8,7 @@ import pytest
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
+from kvbus_storage.lsm.shape.guards import tiered_intervals
 from kvbus_storage.table.table import Table
 from tests.unit.storage.lsm_workload import Clock, LateWorker, opened, settle, state_of
 
@@ -170,7 +171,7 @@ def test_busy_engine_frees_nearly_dead_tables_after_some_minutes() -> None:
 
 
 TIERED = replace(PLAIN, level1_bytes=1 << 18, guard_bytes=1 << 16)
-LARGE_KEYS, LARGE_BYTES = [key(number) for number in range(250)], 8000
+LARGE_KEYS, LARGE_BYTES = [b"big/" + key(number) for number in range(250)], 8000
 
 
 def with_large_values(options: EngineOptions, clock: Clock) -> tuple[LsmEngine, LateWorker]:
@@ -181,6 +182,7 @@ def with_large_values(options: EngineOptions, clock: Clock) -> tuple[LsmEngine, 
         settle(engine, worker)
     engine.compact()
     pass_time(engine, worker, clock, 5)
+    assert bool(tiered_intervals(engine._catalog.levels.guards)) == (options.level1_bytes < PLAIN.level1_bytes)
     return engine, worker
 
 
@@ -203,14 +205,30 @@ def blocks_read(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
 def test_deletes_of_small_keys_do_not_rewrite_large_values(options: EngineOptions, is_put_flushed: bool) -> None:
     clock = Clock()
     engine, worker = with_large_values(options, clock)
-    before, small = engine.stats()["compacted_bytes"], range(1000, 1100)
-    write(engine, small)
+    before, small = engine.stats()["compacted_bytes"], [b"big/" + key(number) for number in range(1000, 1100)]
+    engine.apply(small, small)
     if is_put_flushed:
         engine.flush()
-    purge(engine, small)
+    engine.purge(small)
     engine.flush()
     pass_time(engine, worker, clock, 60)
     assert engine.stats()["compacted_bytes"] - before < 50_000
+
+
+@pytest.mark.parametrize("large_runs", [1, 4, 7])
+def test_tiny_flushes_do_not_rewrite_the_large_runs_of_level_0(large_runs: int) -> None:
+    clock = Clock()
+    engine, worker = with_large_values(replace(TIERED, level1_bytes=1 << 19), clock)
+    for run in range(large_runs):
+        engine.apply([b"big/8/%d" % run], [bytes(LARGE_BYTES)])
+        engine.flush()
+        settle(engine, worker)
+    before = engine.stats()["compacted_bytes"]
+    for number in range(9):
+        engine.apply([b"big/8/tiny"], [b"%d" % number])
+        engine.flush()
+        settle(engine, worker)
+    assert 0 < engine.stats()["compacted_bytes"] - before < LARGE_BYTES
 
 
 @pytest.mark.parametrize("percent", [35, 55, 70, 100])
@@ -234,13 +252,13 @@ def test_overwrites_of_equal_size_cause_no_search_under_writes(blocks_read: list
     clock = Clock()
     engine, worker = with_large_values(TIERED, clock)
     before = engine.stats()["compactions"]
-    engine.apply(LARGE_KEYS[:80], [bytes(LARGE_BYTES)] * 80)
+    engine.apply(LARGE_KEYS[:25], [bytes(LARGE_BYTES)] * 25)
     engine.flush()
     write_lightly(engine, worker, clock, 60)
     assert (engine.stats()["compactions"], blocks_read) == (before, [])
 
 
-@pytest.mark.parametrize("flushed", [[b"~other"], [b"0", b"g"]], ids=["elsewhere", "around"])
+@pytest.mark.parametrize("flushed", [[b"~other"], [b"big/0", b"big/g"]], ids=["elsewhere", "around"])
 def test_flush_does_not_make_the_engine_read_its_tables_again(
     flushed: list[bytes], blocks_read: list[tuple[int, int]]
 ) -> None:

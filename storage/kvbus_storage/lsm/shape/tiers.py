@@ -21,6 +21,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 from kvbus_storage.lsm.levels import LEVELS, Levels
 from kvbus_storage.lsm.throttling import SLOWDOWN_DEPTH_FACTOR
@@ -37,6 +38,8 @@ _LEVEL0_MEMTABLES = 36
 """The limit of level 0 above large bases. With more, all intervals would become too deep at the same time."""
 _FRESH_FACTOR = 2
 """The number of fresh runs that are merged, as a multiple of ``level0_runs``."""
+_TINY_SHARE = 1 / 64
+"""The newest runs are merged among themselves if they are at most this share of the merge that they would cause."""
 _FIRST_BASE, _BASE_RATIO = 2, 4
 """If a store is too large for its last level to be the base, the base holds up to a quarter of the data below it."""
 
@@ -70,6 +73,12 @@ class Interval:
     def level0_share(self) -> float:
         """The data that a merge into the base would move, for each byte that it would rewrite."""
         return self.sizes[0] / max(self.base_bytes, 1)
+
+    def tiny_runs(self, among: int) -> int:
+        """Return how many of the newest runs are together a negligible part of the newest ``among`` runs."""
+        sizes = [sum(table.meta.data_bytes for table in tables) for tables in self.runs if tables][:among]
+        limit = _TINY_SHARE * sum(sizes)
+        return sum(total <= limit for total in accumulate(sizes))
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,11 +145,18 @@ class Tiers:
         level0_runs = self._options.level0_runs
         is_deep = backlog_of(interval.depth, level0_runs) >= level0_runs
         if interval.fresh_runs >= (max(level0_runs, 2) if is_deep else _FRESH_FACTOR * level0_runs):
-            return Merge(interval, interval.fresh_runs)
-        if not is_deep:
+            count = interval.fresh_runs
+        elif not is_deep:
             return None
-        # Frequent flushes for other keyspaces leave many small runs, which do not justify a rewrite of the base.
-        return Merge(interval) if interval.level0_share >= _LEVEL0_SHARE else Merge(interval, interval.depth)
+        elif interval.level0_share >= _LEVEL0_SHARE:
+            return Merge(interval)
+        else:
+            # Frequent flushes for other keyspaces leave many small runs, which do not justify a rewrite of the base.
+            count = interval.depth
+        if (tiny_runs := interval.tiny_runs(count)) > 1:
+            return Merge(interval, tiny_runs)
+        # A single tiny run waits for the next flush, unless that would slow the writers down.
+        return None if tiny_runs and not is_deep else Merge(interval, count)
 
     def _add(self, table: Table, level: int, position: int) -> None:
         first = bisect_right(self._guards, table.first_key)
