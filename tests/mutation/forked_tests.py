@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import os
 import resource
@@ -22,6 +23,8 @@ from tests.mutation.operators import Switches
 _MEMORY_BYTES = 3 << 30
 _BLOCKED_SECONDS, _BLOCKED_CPU_SECONDS = 20, 0.002
 """A test is blocked if it uses so little CPU time for so long. A test at the lowest priority still gets more."""
+_MAX_TEST_SECONDS = 120
+"""The limit for a blocked test that polls, or whose main thread handles no signal."""
 
 
 class Pass(NamedTuple):
@@ -59,6 +62,7 @@ def _passes(
     tests: Sequence[pytest.Item], cpu_seconds: Callable[[pytest.Item], float], switches: Switches
 ) -> Iterator[Pass]:
     os.setpgid(0, 0)
+    nowhere = os.open(os.devnull, os.O_WRONLY)
     resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES, _MEMORY_BYTES))
     for test, following in zip(tests, [*tests[1:], None], strict=False):
         switches.reached.clear()
@@ -66,6 +70,7 @@ def _passes(
         # This timer's signal ends the process.
         signal.setitimer(signal.ITIMER_PROF, cpu_seconds(test))
         _exit_if_blocked(-inf)
+        faulthandler.dump_traceback_later(_MAX_TEST_SECONDS, exit=True, file=nowhere)
         if any(report.failed for report in runtestprotocol(test, log=False, nextitem=following)):
             return
         yield Pass(time.process_time() - started, sorted(switches.reached))
