@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
-from kvbus.client.machine.per_key_order import PerKeyOrder, _are_interchangeable
+from kvbus.client.machine.per_key_order import KeyOrders, _are_interchangeable
 
 
 def operation(kind, **options):
@@ -46,6 +46,6 @@ def starts_in(order, kinds, newest_ends_first):
 @pytest.mark.parametrize("newest_ends_first", [False, True])
 def test_finished_transaction_does_not_change_the_order_of_later_operations(newest_ends_first):
     for kinds in product(["check", "get", "incr", "put"], repeat=4):
-        used = PerKeyOrder()
+        used = KeyOrders()
         starts_in(used, ["check"], newest_ends_first)
-        assert starts_in(used, kinds, newest_ends_first) == starts_in(PerKeyOrder(), kinds, newest_ends_first), kinds
+        assert starts_in(used, kinds, newest_ends_first) == starts_in(KeyOrders(), kinds, newest_ends_first), kinds
