@@ -32,7 +32,7 @@ def test_copied_directory_waits_for_members_that_may_have_joined_since():
     world = started()
     world.client().put(b"key", b"value")
     world.kill("n1")
-    world.processes["n1"].disk.restamp()
+    world.processes["n1"].disk.stamped = "a copy"
     world.start("n1")
     world.timeline.run(0.5)
     assert world.processes["n1"].node.modes["cp"].leaders() == {}
