@@ -97,6 +97,9 @@ class Clients:
         """
         self._timeline.poll(2 * _DEADLINE_MS / 1000, lambda: not self._in_flight)
         self._timeline.run(_DELIVERY_SECONDS)
+        # A slow delivery is judged by its duration, so it must not pass for one that never happens.
+        last_keys = [(keyspace, key) for keyspace, times in self.written_at.items() for key in list(times)[-1:]]
+        self._timeline.poll(_DEADLINE_MS / 1000, lambda: all(each in self._watched_at for each in last_keys))
         watches = [
             Attempt("watches", keyspace, key, at, self._watched_at.get((keyspace, key), inf), "", "watch")
             for keyspace, times in self.written_at.items()

@@ -57,7 +57,7 @@ class LivenessScenario:
     def verdicts(self) -> tuple[Verdict, ...]:
         """Return the results of the checks."""
         started = invariants.started(self._world, self._operator.injector)
-        return (started, invariants.no_false_loss(self._world), *self._verdicts)
+        return (started, *self._verdicts)
 
     def run(self) -> None:
         """Run the plan, apply the remedy and read all keys."""
@@ -89,6 +89,8 @@ class LivenessScenario:
                     self._world.kill(self._victim)
                 if not is_second_loss:
                     self._check_writes()
+            if not is_second_loss:
+                self._verdicts.append(invariants.no_false_loss(self._world))
             for checker in ("members", "clients", "scans", "watches", "locks", "backups"):
                 checked = [each for each in attempts if each.checker == checker]
                 failed = [each for each in checked if each.error or each.end - each.start > _PROMPT_SECONDS]
