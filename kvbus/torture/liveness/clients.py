@@ -31,7 +31,7 @@ PREFIX = b"item/"
 CLIENTS_END = -2
 """The network endpoint whose links the routing clients share."""
 _ROUTING_CLIENTS = 3
-_CONNECT_SECONDS, _DELIVERY_SECONDS = 0.3, 0.5
+_CONNECT_SECONDS = 0.3
 _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
 
 
@@ -96,10 +96,9 @@ class Clients:
         A watch makes one attempt for each put, which lasts until the watch delivers the key.
         """
         self._timeline.poll(2 * _DEADLINE_MS / 1000, lambda: not self._in_flight)
-        self._timeline.run(_DELIVERY_SECONDS)
         # A slow delivery is judged by its duration, so it must not pass for one that never happens.
-        last_keys = [(keyspace, key) for keyspace, times in self.written_at.items() for key in list(times)[-1:]]
-        self._timeline.poll(_DEADLINE_MS / 1000, lambda: all(each in self._watched_at for each in last_keys))
+        keys = [(keyspace, key) for keyspace, times in self.written_at.items() for key in times]
+        self._timeline.poll(_DEADLINE_MS / 1000, lambda: all(each in self._watched_at for each in keys))
         watches = [
             Attempt("watches", keyspace, key, at, self._watched_at.get((keyspace, key), inf), "", "watch")
             for keyspace, times in self.written_at.items()
