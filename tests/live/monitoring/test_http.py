@@ -36,6 +36,9 @@ FAMILIES = {
     "kvbus_keyspace_sent_bytes": "counter",
     "kvbus_background_cpu_seconds": "counter",
     "kvbus_keyspace_stored_bytes": "gauge",
+    "kvbus_keyspace_quota_bytes": "gauge",
+    "kvbus_lost_partitions": "gauge",
+    "kvbus_incomplete_partitions": "gauge",
     "kvbus_bad_requests": "counter",
     "kvbus_repaired_records": "counter",
     "kvbus_filling": "gauge",
@@ -237,8 +240,9 @@ def test_every_metric_used_by_dashboards_and_alerts_is_exported(cluster: LocalCl
     kinds = re.findall(r"^# TYPE (\w+) (\w+)$", body, re.MULTILINE)
     parts = {"histogram": ("_bucket", "_count", "_sum"), "summary": ("_count", "_sum")}
     exposed = {name + part for name, kind in kinds for part in parts.get(kind, ("",))}
-    # Raft metrics exist only if the cluster has CP keyspaces.
-    assert {name for name in metrics_asked_for() - exposed if not name.startswith("kvbus_raft_")} == set()
+    # Raft metrics exist only if the cluster has CP keyspaces, and those of access rules only if it is secured.
+    optional = ("kvbus_raft_", "kvbus_access_rules_")
+    assert {name for name in metrics_asked_for() - exposed if not name.startswith(optional)} == set()
 
 
 def test_asterisk_listens_on_all_addresses() -> None:
