@@ -1,7 +1,8 @@
 """The detection of nodes that are connected but cannot serve. Source: PROTOCOL.md, "Avoiding faulty nodes".
 
 - A node is *suspected* if it has not responded to this client, or if another node reports it as hung. Any reply ends
-  the suspicion. The client probes a suspected node with pings, and never with the caller's requests.
+  the suspicion. The client probes a suspected node with pings, and never with the caller's requests. If a blamed node
+  reports several nodes as hung, that report alone makes none of them suspected.
 - A node is *isolated* if it is unreachable for another node that has lost fewer links than it has. A slow link
   counts as lost if both its ends are in the client's local data centres. A force-removed node is no longer listed
   as unreachable, but it stays isolated because it knows of fewer removals.
@@ -160,12 +161,8 @@ class NodeHealth:
             ):
                 report = LinkReport._make(reply.get(name, ()) for name in LinkReport._fields)
                 self.subscribe(address, report, now)
-                for other, name in self._names().items():
-                    if other in nodes and self._accuses(report, other, name):
-                        if name not in report.hung and nodes[other].probe_at == inf:
-                            # The node may be healthy and idle, so its silence counts from now.
-                            nodes[other].heard_at = now
-                        self.suspect(other, now)
+                if not self._is_doubtful(address, report):
+                    self._suspect_accused(report, now)
             case _:
                 # The node is overloaded, for example. Its last report would become outdated.
                 nodes[address].report, nodes[address].await_at = None, now + _REPEAT_SECONDS
@@ -174,6 +171,25 @@ class NodeHealth:
         for other, name in self._names().items():
             if name in self._failing and other in nodes:
                 nodes[other].probation.failed_at = now
+
+    def _is_doubtful(self, address: str, report: LinkReport) -> bool:
+        """Return whether a node reports several peers as hung, but is itself to blame for its bad links.
+
+        Suspecting those peers could make that node the best choice until they have replied to their probes.
+        """
+        if len(report.hung) <= 1:
+            return False
+        self.update()
+        return self._links.nodes[address].avoided.get(Reason.BLAMED) == inf
+
+    def _suspect_accused(self, report: LinkReport, now: float) -> None:
+        nodes = self._links.nodes
+        for address, name in self._names().items():
+            if address in nodes and self._accuses(report, address, name):
+                if name not in report.hung and nodes[address].probe_at == inf:
+                    # The node may be healthy and idle, so its silence counts from now.
+                    nodes[address].heard_at = now
+                self.suspect(address, now)
 
     def confirm_report(self, address: str, now: float) -> None:
         """Make new operations wait briefly for a node's current report, because the client has been idle.

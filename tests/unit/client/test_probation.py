@@ -6,7 +6,7 @@ from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID
 from kvbus.client.machine.node_selection import LinkState, NodeLinks, Reason
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.wire.cbor import dumps
-from tests.machine_steps import A, B, C, body, greeted, put, sent
+from tests.machine_steps import NODES, A, B, C, body, get, greeted, introduced, put, sent
 
 
 def test_node_that_has_failed_last_is_avoided_if_all_nodes_are_on_probation():
@@ -43,3 +43,46 @@ def test_idle_client_waits_for_the_current_report_before_it_routes():
     machine.received(B, dumps(report | {"version": 2, "hung": [A]}), 60.0)
     machine.received(B, dumps({"id": PROBE_ID, "ok": True}), 60.0)
     assert [send.address for send in machine.flush(60.0) if body(send)["op"] == "put"] == [B]
+
+
+def _report(machine, address, *, hung=(), unreachable=(), probation=()):
+    fields = {"unreachable": [*hung, *unreachable], "hung": [*hung], "slow": [], "probation": [*hung, *probation]}
+    machine.received(address, dumps({"id": AWAIT_LINKS_ID, "ok": True, "version": 1, "removals": 0, **fields}), 0.0)
+
+
+def _beside_blamed_node(address):
+    machine = introduced()
+    for other in NODES:
+        if other != address:
+            _report(machine, other, probation=[address])
+    return machine
+
+
+@pytest.mark.parametrize("faulty", NODES)
+def test_blamed_node_attracts_no_write_by_reporting_its_peers_as_hung(faulty):
+    machine = _beside_blamed_node(faulty)
+    _report(machine, faulty, hung=[each for each in NODES if each != faulty])
+    (address,) = [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"]
+    assert address != faulty
+
+
+def test_blamed_node_is_believed_about_a_single_hung_peer():
+    machine = _beside_blamed_node(A)
+    _report(machine, A, hung=[B])
+    assert Reason.HUNG in machine.links.rank(B, 0.0)
+
+
+def test_healthy_node_is_believed_about_several_hung_peers():
+    machine = introduced()
+    _report(machine, A, hung=[B, C])
+    assert all(Reason.HUNG in machine.links.rank(each, 0.0) for each in (B, C))
+
+
+def test_reads_leave_the_silent_peers_that_a_blamed_node_reports_as_hung():
+    machine = _beside_blamed_node(A)
+    _report(machine, A, hung=[B, C])
+    sends = sent(machine, get(b"k"))
+    for now in (1.1, 2.2):
+        machine.sweep(now)
+        sends += machine.flush(now)
+    assert [send.address for send in sends if body(send)["op"] == "get"][-1] == A
