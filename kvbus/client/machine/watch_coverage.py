@@ -40,6 +40,8 @@ class Coverage:
         # The time until which each node that has failed is avoided, by the ``is_doubtful`` of the partitions. A
         # doubtful partition fails on every node, which says nothing about those nodes.
         self._avoided_until: dict[bool, dict[str, float]] = {False: {}, True: {}}
+        # Whether the latest failure of each node was a refusal.
+        self._has_refused: dict[str, bool] = {}
 
     @property
     def current_at(self) -> float:
@@ -66,6 +68,16 @@ class Coverage:
         """Return the nodes that have recently failed such partitions, each with the time until which it is avoided."""
         return {name: until for name, until in self._avoided_until[condition.is_doubtful].items() if until > now}
 
+    def has_refused(self, node: str) -> bool:
+        """Return whether the latest failure of ``node`` was a ``NoQuorum`` in reply to the first request of a feed."""
+        return self._has_refused.get(node, False)
+
+    def forget_refusal(self, node: str) -> None:
+        """Stop avoiding ``node``, unless it has failed in another way since its refusal."""
+        if self.has_refused(node):
+            for avoided in self._avoided_until.values():
+                avoided.pop(node, None)
+
     def record_current(self, partitions: Iterable[int], at: float) -> None:
         """Record that the changes of ``partitions`` up to the time ``at`` have been delivered."""
         self._current_at |= dict.fromkeys(self._current_at.keys() & partitions, at)
@@ -73,10 +85,18 @@ class Coverage:
             self._leaderless.difference_update(partitions)
 
     def record_failure(
-        self, partitions: Sequence[int], condition: Condition, node: str, error: ClientError, avoid_until: float
+        self,
+        partitions: Sequence[int],
+        condition: Condition,
+        node: str,
+        error: ClientError,
+        avoid_until: float,
+        *,
+        is_refusal: bool,
     ) -> None:
         """Record that ``node`` has failed a feed. Older nodes do not name the partitions that lack a leader."""
         self._avoided_until[condition.is_doubtful][node] = self._avoided_until[True][node] = avoid_until
+        self._has_refused[node] = is_refusal
         if isinstance(named := error.details.get("partitions"), list):
             self._leaderless.difference_update(partitions)
             self._leaderless.update(each for each in partitions if each in cast("list[object]", named))

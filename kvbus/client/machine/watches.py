@@ -8,6 +8,9 @@ feed, and which may share one.
 Each feed has at most one request in flight, and all feeds together have at most ``MAX_REQUESTS``. A feed pauses while
 its watch has too many unread changes. Afterwards, the feed catches up from the node's log of recent changes. If that
 log has overflowed, the feed reads all watched keys again.
+
+A feed may have to use a slow node because a better one has refused it, as a node does during a rebuild. A *probe* then
+repeats the feed's first request on the better node, and the feed keeps running until that node accepts the request.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from functools import cache, partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
@@ -30,6 +33,7 @@ from kvbus.client.api.watch import (
     WatchState,
     choose_sources,
     covers,
+    replica_rows,
 )
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import Reason
@@ -43,6 +47,7 @@ from kvbus.errors import (
     ConfigError,
     Internal,
     NoQuorum,
+    StaleEpoch,
     TooLarge,
     Unauthorized,
     UnknownKeyspace,
@@ -70,6 +75,8 @@ _AVOID_SECONDS = 2.0
 """How long a watch avoids a failed node after its backoff. This is also the longest backoff after repeated failures."""
 _UNAVAILABLE_SECONDS = 0.4
 """The longest backoff while the replicas are unavailable. Such attempts are cheap, because they read no keys."""
+_PROBE_SECONDS = 0.2
+"""The interval between the refusal of a probe and its next attempt."""
 _CONNECT_SECONDS = 0.3
 """How long a new client's watches wait for connections to the members before they use a relay."""
 _REUSE_SECONDS = 1.0
@@ -142,6 +149,14 @@ class _Feed:
         self.has_caught_up = False
 
 
+class _Probe(NamedTuple):
+    """A request that shows whether the node ``name`` would accept its share of the partitions of ``feed``."""
+
+    feed: _Feed
+    name: str
+    params: RequestParams
+
+
 class _Running:
     """The progress of one watch."""
 
@@ -188,6 +203,8 @@ class Watches:
         # Why each connected node would delay changes, and when the feeds next try to leave such nodes.
         self._delaying: dict[str, Reason] = {}
         self._leave_at = inf
+        # The probes that are not in flight, each with the time at which it is due. The earliest comes first.
+        self._probes: deque[tuple[float, _Probe]] = deque()
         self._holding: list[Watch] = []
         self._held_since: float | None = None
 
@@ -247,6 +264,8 @@ class Watches:
             self._checked_at = now
             self.running = [running for running in self.running if not running.watch.is_over]
             self._leave_delaying_nodes()
+            while self._probes and self._probes[0][0] <= now and self._in_flight < MAX_REQUESTS:
+                self._send_probe(self._probes.popleft()[1])
             for running in self.running:
                 if running.paused or running.plan_at is not None or running.stalled_since is not None:
                     self._check(running)
@@ -284,6 +303,42 @@ class Watches:
             staying = [feed for feed in running.feeds if left.isdisjoint((feed.source.member.name, feed.via))]
             if len(staying) < len(running.feeds):
                 running.feeds, running.plan_at = staying, self._now
+
+    def _await_better_nodes(self, feed: _Feed, failures: Mapping[str, float]) -> None:
+        """Arrange for a new feed on a delaying node to leave it when one of the nodes in ``failures`` has recovered."""
+        assert feed.request is not None
+        topology, params = self._description["topology"], feed.request[1]
+        names = [node["name"] for node in cast("Sequence[Fields]", topology["nodes"])]
+        rows = replica_rows(topology, params.keyspace)
+        for name, until in failures.items():
+            if name == feed.via:
+                continue
+            if feed.is_relayed or name not in self._delaying or not feed.owner.coverage.has_refused(name):
+                self._leave_at = min(self._leave_at, until)
+            elif shared := tuple(each for each in feed.source.partitions if name in (names[at] for at in rows[each])):
+                options = tuple({**dict(params.options), "partitions": shared}.items())
+                self._probes.append((self._now + _PROBE_SECONDS, _Probe(feed, name, params._replace(options=options))))
+
+    def _is_useful(self, probe: _Probe) -> bool:
+        """Return whether the probe's feed still runs, and on a node that delays changes more than the probed one."""
+        feed, delaying = probe.feed, self._delaying
+        is_better = probe.name in delaying and delaying[probe.name] < delaying.get(feed.via, Reason.NONE)
+        return is_better and not feed.owner.watch.is_over and feed in feed.owner.feeds
+
+    def _send_probe(self, probe: _Probe) -> None:
+        if self._is_useful(probe):
+            address = self._transport.connected_members()[probe.name]
+            self._request("watch", probe.params, address, partial(self._on_probe_reply, probe))
+
+    def _on_probe_reply(self, probe: _Probe, outcome: Outcome) -> None:
+        # ``StaleEpoch`` means that replicas have moved, so the feed's partitions must be assigned again.
+        if isinstance(outcome, ClientError) and not isinstance(outcome, StaleEpoch):
+            self._probes.append((self._now + _PROBE_SECONDS, probe))
+        elif self._is_useful(probe):
+            running = probe.feed.owner
+            running.coverage.forget_refusal(probe.name)
+            running.feeds.remove(probe.feed)
+            running.plan_at = self._now
 
     def _check(self, running: _Running) -> None:
         """Resume paused feeds, replace failed ones, and report a watch that makes no progress."""
@@ -368,10 +423,10 @@ class Watches:
                 continue
             for source in sources:
                 via = source.member.name if source.member.name in connected else relay
+                feed = _Feed(running, source, condition, via, connected[via], now)
+                self._start(feed, running.state)
                 if self._delaying.get(via):
-                    # Try again when a better node is no longer avoided.
-                    self._leave_at = min([self._leave_at, *(at for each, at in failures.items() if each != via)])
-                self._start(_Feed(running, source, condition, via, connected[via], now), running.state)
+                    self._await_better_nodes(feed, failures)
 
     def _start(self, feed: _Feed, state: WatchState) -> None:
         delivers = feed.owner.watch.is_initial or feed.condition.was_read
@@ -491,13 +546,16 @@ class Watches:
         # Back off, because every new feed reads all of its keys again.
         # A watch that is starting retries quickly, because its caller is waiting.
         is_repeated = running.watch.has_started and now - feed.started_at < _AVOID_SECONDS
-        longest = _UNAVAILABLE_SECONDS if isinstance(error, NoQuorum) and not feed.has_replied else _AVOID_SECONDS
+        is_refusal = isinstance(error, NoQuorum) and not feed.has_replied
+        longest = _UNAVAILABLE_SECONDS if is_refusal else _AVOID_SECONDS
         running.pause = min(2 * running.pause, longest) if is_repeated else _PAUSE_SECONDS
         running.plan_at = running.plan_at or now + running.pause
         running.error = error
         if error.details.get("cause") != SWITCHED:
             until = now + running.pause + _AVOID_SECONDS
-            running.coverage.record_failure(feed.source.partitions, feed.condition, name, error, until)
+            running.coverage.record_failure(
+                feed.source.partitions, feed.condition, name, error, until, is_refusal=is_refusal
+            )
 
 
 def _nodes_to_avoid(ranks: Mapping[str, Reason], failures: Mapping[str, float]) -> list[str]:

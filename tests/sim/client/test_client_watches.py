@@ -13,6 +13,7 @@ from kvbus.cluster.feature_gate import FeatureGate
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, ReadOnly, UnknownKeyspace, Unsupported
+from kvbus.node.watch.handler import WatchHandler
 from kvbus.node.watch.relay import WatchRelay
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
@@ -147,6 +148,44 @@ def test_watch_does_not_back_off_when_it_leaves_a_node_that_misses_writes(monkey
         client.put(b"k%d" % number, b"v")
         cluster.sleep(0.25)
         assert read(watch) == [(b"k%d" % number, b"v")]
+
+
+def watch_beside_a_rebuild(monkeypatch):
+    """Start a watch while n1 refuses it and n2 counts as slow. Clearing the returned set ends the rebuild."""
+
+    def handle(self, request, lacks_data, now, out):
+        return original(self, request, lambda _: self._me in rebuilding, now, out)
+
+    cluster = SimulatedCluster(2, KEYSPACES)
+    shell = cluster.world.open_shell(routing="topology")
+    cluster.sleep(5)
+    original, rebuilding = WatchHandler.handle, {cluster.world.processes["n1"].index}
+    monkeypatch.setattr(WatchHandler, "handle", handle)
+    monkeypatch.setattr(shell.machine, "watch_ranks", lambda now: {"n1": Reason.NONE, "n2": Reason.SLOW})
+    cluster.sleep(1)
+    watch = start(shell)
+    cluster.sleep(1)
+    (running,) = shell.machine.watches.running
+    assert [feed.via for feed in running.feeds] == ["n2"]
+    return cluster, watch, running, rebuilding
+
+
+def test_watch_keeps_its_feed_on_a_slow_node_during_a_long_rebuild(monkeypatch):
+    cluster, watch, running, _ = watch_beside_a_rebuild(monkeypatch)
+    client, feeds = cluster.client(), list(running.feeds)
+    for number in range(20):
+        client.put(b"k%d" % number, b"v")
+        cluster.sleep(0.3)
+        assert (read(watch), running.feeds) == ([(b"k%d" % number, b"v")], feeds)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.7, 3.1])
+def test_watch_leaves_a_slow_node_as_soon_as_a_rebuild_ends(monkeypatch, seconds):
+    cluster, _, running, rebuilding = watch_beside_a_rebuild(monkeypatch)
+    cluster.sleep(seconds)
+    rebuilding.clear()
+    cluster.sleep(0.4)
+    assert [(feed.via, feed.has_replied) for feed in running.feeds] == [("n1", True)]
 
 
 def test_watch_prefers_a_node_on_probation_to_those_that_miss_writes():
