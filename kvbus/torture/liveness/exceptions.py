@@ -50,6 +50,8 @@ class Exceptions:
         self._has_formed = self._has_led = False
         # The Raft groups that were still forming when the victim failed.
         self._unformed: set[int] = set()
+        # When the victim was last a voter of each Raft group.
+        self._voted_at: dict[int, float] = {}
         # When each other member was last rebuilding its replica of a partition.
         self._rebuilding_at: dict[tuple[str, int], float] = {}
         # When each member was first seen in each of its Raft groups.
@@ -105,9 +107,11 @@ class Exceptions:
     def _lacks_majority(self, partition: int, since: float, *, is_cp: bool) -> bool:
         topology = self._world.topology
         replicas = list(map(self._world.name_of, (topology.raft_voters if is_cp else topology.owners)[partition]))
-        if is_cp and self._victim in replicas and topology.raft_group_of[partition] in self._unformed:
+        group = topology.raft_group_of[partition]
+        was_voter = self._victim in replicas or since < self._voted_at.get(group, -inf)
+        if is_cp and was_voter and group in self._unformed:
             return True
-        partition = topology.raft_group_of[partition] if is_cp else partition
+        partition = group if is_cp else partition
         intact = [name for name in replicas if name != self._victim and not self._rebuilds(name, partition, since)]
         return 2 * len(intact) <= len(replicas)
 
@@ -240,6 +244,8 @@ class Exceptions:
             each.role is not Role.FOLLOWER for each in raft_groups_of(world.processes[self._victim]).values()
         )
         self._record_onsets(now)
+        victim = world.processes[self._victim].index
+        self._voted_at |= {each: now for each in self._unformed if victim in world.topology.raft_voters[each]}
         if self.has_unnoticed_delay():
             self._unnoticed_at = now + _POLL_SECONDS
         for name in filter(self._losses.is_pending, world.members()):
