@@ -46,7 +46,7 @@ def kvbus(tmp_path, monkeypatch):
 
 
 def row(status, keyspace):
-    (line,) = [line for line in status.splitlines() if line.split()[:1] == [keyspace]]
+    line, _sizes = [line for line in status.splitlines() if line.split()[:1] == [keyspace]]
     return " ".join(line.split()[1:])
 
 
