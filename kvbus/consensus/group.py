@@ -562,6 +562,9 @@ class Group:
         if is_challenge and is_granted:
             # Two challengers would split the vote.
             self._votes, self._challenge_at = VoteTally(self._member_count), now + self._election_timeout / 2
+        if is_granted and message.is_pre_vote and self.role is Role.PRE_CANDIDATE and peer < self.me:
+            # So would two pre-candidates, and repeatedly if one of them runs only at intervals.
+            self._abandon_election()
         if is_considered and not message.is_pre_vote:
             if has_newer_term:
                 self._become_follower(now, None, output, keep_timer=True)
