@@ -42,7 +42,7 @@ from kvbus_modes.cp.raft.leader_transfer import LeaderTransfer
 from kvbus_modes.cp.raft.log_budget import keep_within_budget
 from kvbus_modes.cp.raft.loss_guard import LossGuard
 from kvbus_modes.cp.raft.outbox import Outbox
-from kvbus_modes.cp.raft.receipts import ReceiptCollector, ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptCollector, ReceiptKeys, stored_hours
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.frames import read_transfer_request
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
@@ -93,6 +93,8 @@ class Replicas:
             context.all_support,
             context.peer_supports,
             lambda: context.topology.origin_spaces,
+            context.confirmed_ms,
+            partial(stored_hours, context.engine),
         )
         self.store = GroupStore(context.engine, keyspaces, context.topology, context.pacer, self.receipt_keys)
         self.snapshots = Snapshots(

@@ -189,6 +189,28 @@ def test_id_counts_once_although_the_leader_had_a_wrong_time(by_ms):
     assert [ask(world, "n2", "incr", ks="cp", key=key, once=b"id")["number"] for key in KEYS[:6]] == [1] * 6
 
 
+@pytest.mark.parametrize("by_ms", [YEAR_MS, -YEAR_MS, 2 * 3_600_000, -2 * 3_600_000])
+def test_only_owner_remembers_ids_after_it_restarts_alone_with_a_wrong_clock(by_ms):
+    world = cluster(3, replicas=1)
+
+    def send_all():
+        replies = {}
+        for key in KEYS[:12]:
+            replies[key, "incr"] = ask(world, "n1", "incr", ks="cp", key=key, once=b"id", deadline_ms=100)
+            replies[key, "txn"] = ask(world, "n1", "txn", ks="cp", put=[[key + b"t", b"v"]], once=key, deadline_ms=100)
+        return {request: reply.get("number", reply["rev"]) for request, reply in replies.items() if reply["ok"]}
+
+    first = send_all()
+    world.kill("n2")
+    world.kill("n3")
+    jump(world, "n1", by_ms)
+    restart(world, "n1")
+    world.timeline.run(10)
+    retried = send_all()
+    assert {operation for _, operation in retried} == {"incr", "txn"}
+    assert retried.items() <= first.items()
+
+
 def test_members_that_disagree_by_seconds_still_expire_keys():
     world = cluster(2)
     jump(world, "n1", 5000)

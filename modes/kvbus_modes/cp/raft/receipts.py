@@ -15,7 +15,7 @@ generation before the first switch. An id therefore counts only once even after 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
@@ -29,6 +29,7 @@ from kvbus.ports.engine import Engine
 from kvbus.store.engine_ranges import iterate
 
 _HOUR_MS = 3_600_000
+_HASH_BYTES = 16
 _REMOVAL_BATCH_KEYS = 500
 _MAX_USER_KEY_BYTES = ENGINE_HEAD_BYTES + len(AFTER_KEYS) - 1
 _MAX_PARTITIONS_WITH_SPARE_BIT = 1 << 15
@@ -39,8 +40,9 @@ _FLAG_BYTE, _FLAG = 4, 0x80
 class ReceiptKeys:
     """Builds and recognizes the keys of receipts in a cluster with this number of ``partitions``.
 
-    ``all_support`` and ``peer_supports`` are the functions of :class:`kvbus.ports.mode.ModeContext`.
-    ``origin_spaces`` returns the current ``Topology.origin_spaces``.
+    ``all_support``, ``peer_supports`` and ``confirmed_ms`` are the functions of :class:`kvbus.ports.mode.ModeContext`.
+    ``origin_spaces`` returns the current ``Topology.origin_spaces``. ``stored_hours`` is :func:`stored_hours` for the
+    node's engine.
     """
 
     def __init__(
@@ -49,13 +51,16 @@ class ReceiptKeys:
         all_support: Callable[[str], bool] = lambda feature: True,
         peer_supports: Callable[[NodeIndex, str], bool] = lambda peer, feature: True,
         origin_spaces: Callable[[], Mapping[int, int]] = dict,
+        confirmed_ms: Callable[[int], int] = lambda time_ms: time_ms,
+        stored_hours: Callable[[bytes], Iterable[bytes]] = lambda prefix: (),
     ) -> None:
         self._has_short_form = partitions <= _MAX_PARTITIONS_WITH_SPARE_BIT
         self._all_support, self._peer_supports = all_support, peer_supports
         self._origin_spaces = origin_spaces if self._has_short_form else dict[int, int]
-        # The members' features are checked once for all receipts of a step.
+        self._confirmed_ms, self._stored_hours = confirmed_ms, stored_hours
+        # The members' features and the time are checked once for all receipts of a step.
         self._checked_at_ms: int | None = None
-        self._writes_short_form = False
+        self._writes_short_form = self._is_time_unconfirmed = False
 
     def candidates(self, key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
         """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
@@ -65,11 +70,16 @@ class ReceiptKeys:
         origin = origins.get(space_of_key(key)) if (origins := self._origin_spaces()) else None
         if origin is not None:
             key = pack(">I", origin) + key[_FLAG_BYTE:]
-        digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=16).digest()
+        digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=_HASH_BYTES).digest()
         if time_ms != self._checked_at_ms:
             self._checked_at_ms, self._writes_short_form = time_ms, self._all_support(SHORT_RECEIPTS)
+            self._is_time_unconfirmed = self._confirmed_ms(time_ms) < time_ms
         is_short = origin is not None or self._writes_short_form
         prefixes = _hour_prefixes(key[:ENGINE_HEAD_BYTES], time_ms // _HOUR_MS, self._has_short_form, is_short)
+        if self._is_time_unconfirmed:
+            # The only voter of a group serves without any peer, so nothing has told it whether its hour is right.
+            stored = chain.from_iterable(map(self._stored_hours, self.prefixes(key[:ENGINE_HEAD_BYTES])))
+            prefixes = [*dict.fromkeys(chain(prefixes, stored))]
         return [prefix + digest for prefix in prefixes]
 
     def prefixes(self, head: bytes) -> list[bytes]:
@@ -106,6 +116,15 @@ class ReceiptKeys:
 
     def _is_short(self, key: bytes) -> bool:
         return self._has_short_form and key[_FLAG_BYTE] >= _FLAG
+
+
+def stored_hours(engine: Engine, prefix: bytes) -> Iterator[bytes]:
+    """Yield ``prefix`` followed by each hour of which ``engine`` has a receipt under that prefix."""
+    start = prefix
+    while pair := next(iterate(engine, start, prefix + b"\xff"), None):
+        hour_prefix = pair[0][:-_HASH_BYTES]
+        yield hour_prefix
+        start = hour_prefix + b"\xff" * (_HASH_BYTES + 1)
 
 
 @lru_cache(maxsize=256)
