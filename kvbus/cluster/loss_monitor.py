@@ -168,6 +168,9 @@ class LossMonitor:
     def _has_leaderless_keyspaces(self) -> bool:
         return any(not self._capabilities[each.mode].uses_raft_groups for each in self._keyspaces.values())
 
+    def _raft_keyspaces(self) -> list[Keyspace]:
+        return [each for each in self._keyspaces.values() if self._capabilities[each.mode].uses_rev_base]
+
     # ── this node's replicas ──
 
     def may_vote(self, group: int, remains: Remains) -> bool:
@@ -213,7 +216,7 @@ class LossMonitor:
         reports, losses = self._current_reports(self.report()), document.losses
         if self._has_leaderless_keyspaces() or losses.partitions:
             losses = loss_rules.with_emptied_partitions(document, reports)
-        raft_keyspaces = [each for each in self._keyspaces.values() if self._capabilities[each.mode].uses_rev_base]
+        raft_keyspaces = self._raft_keyspaces()
         witnesses = [node for node in document.current_members() if document.entries[node].member.witness]
         raised: list[Keyspace] = []
         for evidence in self._complete_evidence(reports):
@@ -259,6 +262,13 @@ class LossMonitor:
             if any(after.entries[node].is_gone for node in loss_rules.holders(document, partition))
         ]
         return loss_rules.with_consent(after, partitions, self._lost_ids())
+
+    def remove_safely(self, remove: Callable[[Document], Document], document: Document) -> Document:
+        """Apply a force-removal without ``--force``, which may take the majority only of a group without keyspaces."""
+        after = remove(document)
+        if after is document or self._raft_keyspaces() or not self._is_supported():
+            return after
+        return loss_rules.with_unused_groups(after)
 
     def adopt(self, finish: Callable[[Document], Document], document: Document) -> Document | None:
         """Complete an adoption, which is a consent to whatever its directories lack. Return None to await reports."""

@@ -90,8 +90,11 @@ class GroupEvidence:
         is_empty = len(replicas) == self.size and not any(each.last_index for each in replicas)
         if is_empty and any(each.is_learner and not each.has_lost for each in replicas):
             return True
+        has_lost_directory = any(each.has_lost for each in self.reports.values())
+        if is_empty and self.group in self.losses.unused and not has_lost_directory:
+            return not all(each.has_lost for each in replicas)
         # A force-removal can shrink the group, so its present size says nothing about the earlier majorities.
-        if consent is not None and not consent.is_adoption and any(each.has_lost for each in self.reports.values()):
+        if consent is not None and not consent.is_adoption and has_lost_directory:
             return False
         return 2 * sum(not each.has_lost for each in replicas) >= self.size
 
@@ -320,9 +323,29 @@ def with_consent(
         emptied=_among_holders(losses.emptied, document, lost),
         weakened=weakened,
         weakened_by=losses.weakened_by if weakened else {},
+        unused=losses.unused - consent.partitions,
         consents=(*losses.consents, consent)[-_MAX_CONSENTS:],
     )
     return _with_losses(document, accepted)
+
+
+def with_unused_groups(document: Document) -> Document:
+    """Return ``document`` with a note of the groups whose majority is being replaced before they have a keyspace.
+
+    If a keyspace is added before the replacements have finished, such a group would otherwise seem to have lost data.
+    """
+
+    def is_replaced(partition: int, node: NodeIndex) -> bool:
+        move = document.moves.get(partition)
+        return document.entries[node].is_gone or (move is not None and node == move.target)
+
+    partitions = frozenset(
+        partition
+        for partition, owners in enumerate(document.owners)
+        if 2 * sum(is_replaced(partition, node) for node in owners) > len(owners)
+    )
+    losses = document.losses
+    return _with_losses(document, replace(losses, unused=losses.unused | partitions)) if partitions else document
 
 
 def _with_losses(document: Document, losses: Losses) -> Document:

@@ -287,8 +287,10 @@ class Membership:
                 raise BadRequest("epoch must be an unsigned integer")
             return partial(self.loss_monitor.accept, seen_epoch)
         change = self._change_requests.parse(op, fields)
-        is_forced = fields.get("lost") is True and fields.get("force") is True
-        return partial(self.loss_monitor.force_remove, change) if is_forced else change
+        if fields.get("lost") is not True:
+            return change
+        is_forced = fields.get("force") is True
+        return partial(self.loss_monitor.force_remove if is_forced else self.loss_monitor.remove_safely, change)
 
     def propose(
         self, change: Callable[[Document], Document], done: Callable[[Document | ClientError], object], now: float

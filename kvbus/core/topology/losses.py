@@ -78,6 +78,7 @@ class Losses:
         emptied: The owners of ``partitions``.
         weakened: The partitions that have lost only a majority of those replicas, and may therefore lack writes.
         weakened_by: The owners of ``weakened`` that had lost data.
+        unused: The partitions whose Raft group had no keyspace when force-removals took its majority.
         consents: The latest consents, oldest first.
         epoch: The last epoch in which a loss was found, whatever its outcome, or 0. A backup from an earlier epoch may
             hold data that the cluster no longer has.
@@ -88,6 +89,7 @@ class Losses:
     emptied: LostDirectories = field(default_factory=dict[NodeIndex, str])
     weakened: frozenset[int] = frozenset()
     weakened_by: LostDirectories = field(default_factory=dict[NodeIndex, str])
+    unused: frozenset[int] = frozenset()
     consents: tuple[Consent, ...] = ()
     epoch: int = 0
 
@@ -106,6 +108,7 @@ class Losses:
             "emptied": sorted(self.emptied.items()),
             "weakened": _to_hex(self.weakened),
             "weakened_by": sorted(self.weakened_by.items()),
+            "unused": _to_hex(self.unused),
             "consents": [[each.epoch, _to_hex(each.partitions), *each[2:]] for each in self.consents],
             "epoch": self.epoch,
         }
@@ -133,6 +136,7 @@ class Losses:
             emptied=dict(fields["emptied"]),
             weakened=_from_hex(fields["weakened"]),
             weakened_by=dict(fields["weakened_by"]),
+            unused=_from_hex(fields["unused"]),
             consents=tuple(
                 Consent(epoch, _from_hex(partitions), tuple(directory_ids), is_adoption)
                 for epoch, partitions, directory_ids, is_adoption in fields["consents"]

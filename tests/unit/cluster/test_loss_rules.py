@@ -326,3 +326,26 @@ def test_losses_and_reports_survive_their_encodings():
     assert b"losses" not in document().encode()
     report = Report(EPOCH, False, {}, directory=DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}))
     assert decode_report(report.encode(9)) == (9, report)
+
+
+MOVED_HERE = "a replica that replaces a removed member, in an intact directory"
+
+
+@pytest.mark.parametrize(
+    ("replicas", "unused", "expected"),
+    [
+        ([UNUSED_VOTER, MOVED_HERE, MOVED_HERE], {0}, None),
+        ([UNUSED_VOTER, MOVED_HERE, MOVED_HERE], {1}, LOST),
+        ([UNUSED_VOTER, MOVED_HERE, EMPTIED], {0}, LOST),
+        ([MOVED_HERE, MOVED_HERE, MOVED_HERE], {0}, LOST),
+        ([BEHIND, MOVED_HERE, MOVED_HERE], {0}, INCOMPLETE),
+    ],
+)
+def test_group_that_lost_its_majority_before_it_had_a_keyspace_starts_only_while_it_is_new(replicas, unused, expected):
+    reports = {
+        node: DirectoryReport(f"v{node}", each is EMPTIED, False, False, {0: EMPTIED if each is MOVED_HERE else each})
+        for node, each in enumerate(replicas)
+    }
+    losses = Losses.from_fields(Losses(unused=frozenset(unused)).to_fields())
+    loss = GroupEvidence(0, losses, reports, 3).decide(EPOCH, (), has_keyspaces=True)
+    assert (loss and loss.outcome) is expected
