@@ -43,7 +43,7 @@ from typing import NamedTuple, cast
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.topology.lineage import supersedes
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
 DOCUMENT = 0x30
@@ -99,8 +99,8 @@ class Paxos:
     ``save`` writes ``state`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
     document is learned even if it cannot be written, so that the node can still propose and announce changes.
     ``durable_document`` is the newest document on disk. The rest of the node acts only on ``durable_document``, because
-    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders, and
-    ``lineage`` returns the node's lineage.
+    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders,
+    ``lineage`` returns the node's lineage, and ``diverged`` returns the members that stay apart with diverged data.
     """
 
     def __init__(
@@ -111,8 +111,9 @@ class Paxos:
         rng: Random,
         has_met_founders: Callable[[], bool] = bool,
         lineage: Callable[[], str] = str,
+        diverged: Callable[[], NodeMask] = int,
     ) -> None:
-        self._has_met_founders, self._lineage = has_met_founders, lineage
+        self._has_met_founders, self._lineage, self._diverged = has_met_founders, lineage, diverged
         self.state = state
         self.durable_document = state.document
         self.changes: list[Change] = []
@@ -287,7 +288,7 @@ class Paxos:
         document = self.state.document
         if self._has_timed_out and 2 * len(self._founding_votes) > len(document.voters()):
             return True
-        return document.is_decided_by(self._votes, self._proposed, self._write_failures)
+        return document.is_decided_by(self._votes, self._proposed, self._write_failures, self._diverged())
 
     def _next_proposal(self) -> Document | None:
         """Return the document that the first pending change produces.

@@ -420,7 +420,7 @@ def assemble(
     agreements = _agreements(config, topology)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     paxos_state = paxos_state or PaxosState(document=topology.state, voter="")
-    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders, lineage)
+    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders, lineage, lambda: links.diverged_peers)
     handshake: Handshake = Handshake(
         hello,
         topology.index,

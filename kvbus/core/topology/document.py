@@ -22,7 +22,7 @@ from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_
 from kvbus.core.topology.lineage import TopologyVersion
 from kvbus.core.topology.losses import NO_LOSSES, Losses
 from kvbus.core.topology.member import Member
-from kvbus.core.types import Epoch, NodeIndex
+from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
 FORMAT = 1
 FORMAT_WITH_FEATURES = 2
@@ -226,7 +226,11 @@ class Document:
         return [node for nodes in chosen for node in nodes] or owners
 
     def is_decided_by(
-        self, votes: Mapping[NodeIndex, str], after: Document | None, write_failures: Collection[NodeIndex] = ()
+        self,
+        votes: Mapping[NodeIndex, str],
+        after: Document | None,
+        write_failures: Collection[NodeIndex] = (),
+        diverged: NodeMask = 0,
     ) -> bool:
         """Return whether the acceptors in ``votes`` form a quorum for the proposed document ``after``.
 
@@ -234,7 +238,8 @@ class Document:
         quorum:
 
         - A majority of the acceptors, each with the voter id that this document has registered for it.
-        - All acceptors, under any ids. One acceptor may be missing if ``after`` force-removes or replaces it.
+        - All acceptors, under any ids. One acceptor may be missing if ``after`` force-removes or replaces it, or if
+          it is among the ``diverged`` members, which stay apart until an operator empties them.
 
         With three or more acceptors, any two such quorums intersect.
 
@@ -253,6 +258,8 @@ class Document:
             return not silent
         if self.epoch == FIRST_EPOCH:
             silent = [node for node in silent if node not in write_failures]
+        elif any(diverged >> node & 1 for node in silent):
+            return True
         return all(
             after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent
         )

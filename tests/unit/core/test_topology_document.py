@@ -64,6 +64,20 @@ def test_votes_from_a_new_voter_id_count_only_if_all_voters_have_voted(
     assert known(3).is_decided_by({NodeIndex(node): voter for node, voter in answers.items()}, None) is is_decided
 
 
+@pytest.mark.parametrize(
+    ("size", "answers", "diverged", "is_decided"),
+    [
+        (3, {0: "v0", 1: "new"}, 0b100, True),
+        (3, {0: "v0", 1: "new"}, 0b010, False),
+        (3, {0: "v0"}, 0b110, False),
+        (5, {0: "v0", 1: "v1", 2: "new"}, 0b10000, False),
+    ],
+)
+def test_all_voters_are_a_quorum_without_one_diverged_member(size, answers, diverged, is_decided):
+    document = known(size)
+    assert document.is_decided_by(answers, document.next(), diverged=diverged) is is_decided
+
+
 def test_the_first_change_needs_all_members() -> None:
     first = Topology.first(members=[member(f"n{i}") for i in range(3)], partitions=8, replicas=3).state
     assert not first.is_decided_by({NodeIndex(0): "a", NodeIndex(1): "b"}, None)
