@@ -21,10 +21,11 @@ _context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
 class WireSocket:
     """One DEALER or REQ socket. High-water marks are disabled so that this side drops no message."""
 
-    def __init__(self, address: str, *, kind: int = zmq.DEALER, routing_id: bytes | None = None) -> None:
+    def __init__(self, address, *, kind=zmq.DEALER, routing_id=None, heartbeat_timeout_ms=500):
         self.socket = _context.socket(kind)
         for option, value in ((zmq.LINGER, 0), (zmq.SNDHWM, 0), (zmq.RCVHWM, 0), (zmq.HEARTBEAT_IVL, 500)):
             self.socket.setsockopt(option, value)
+        self.socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, heartbeat_timeout_ms)
         if routing_id is not None:
             self.socket.setsockopt(zmq.ROUTING_ID, routing_id)
         Credentials(None).apply_to(self.socket)

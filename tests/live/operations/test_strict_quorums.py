@@ -188,7 +188,8 @@ def wave_of(number: int) -> dict[str, object]:
 def test_concurrent_large_batches_do_not_break_a_peer_link(cluster: LocalCluster) -> None:
     """Eight clients concurrently write and then read 10 MB each, which exceeds the size of a peer frame."""
     lost_before = [cluster.metric(name, "kvbus_links_lost_total") for name in cluster.names]
-    writers = [cluster.connect("n1") for _ in range(8)]
+    # A node that is short of CPU time pauses these clients, and their pings then wait behind their data.
+    writers = [WireSocket(cluster.node("n1").client, heartbeat_timeout_ms=40_000) for _ in range(8)]
     try:
         for number, writer in enumerate(writers):
             writer.send(**wave_of(number))
