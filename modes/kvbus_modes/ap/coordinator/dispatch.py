@@ -311,10 +311,10 @@ class Coordinator:
         return requests
 
     def _needs_bad_link(self, columns: RequestColumns) -> bool:
-        """Return whether this node reaches a majority of some key's replicas only over an unreliable link."""
-        if not (bad := self._links.badly_linked()):
+        """Return whether this node reaches a majority of some key's replicas only over a link that is bad or down."""
+        good = self._links.reachable() & ~self._links.badly_linked()
+        if not (bad := self._topology.member_mask & ~good):
             return False
-        good = self._links.reachable() & ~bad
         masks = [part.replicas.mask for part in self._locators[columns.keyspace].locate(columns)]
         return any(mask & bad and 2 * (mask & good).bit_count() <= mask.bit_count() for mask in masks)
 
