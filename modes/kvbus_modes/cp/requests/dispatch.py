@@ -593,8 +593,9 @@ class Dispatcher:
             # Only a witness may still reach the leader.
             candidates = self._best_targets(self._topology.raft_voters[group_id], request, now)
         if candidates:
-            # If this node cannot reach the leader, another member may relay the operations.
-            may_relay = hint not in candidates and (hint >= 0 or self._me in owners)
+            # If this node cannot reach the leader, another member may relay the operations. The hint of a retry may
+            # only be the owner whose turn it is, and that owner would name the same leader again.
+            may_relay = request.peer is not None or (hint not in candidates and (hint >= 0 or self._me in owners))
             self._forward(request, hint if hint in candidates else candidates[0], now, out, may_relay=may_relay)
         else:
             self._abort(request, _NO_LEADER, now, out)
