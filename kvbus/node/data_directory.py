@@ -290,7 +290,7 @@ class DataDirectory:
 
 
 def _with_sole_member_moved(document: Document, config: NodeConfig) -> Document:
-    """Return ``document`` with the file's addresses if this node is the only member, and so has nobody to tell."""
+    """Return ``document`` with the file's addresses if this node is the only member, so no peer must agree."""
     node = document.named(config.name)
     if config.join or node is None or list(document.current_members()) != [node]:
         return document

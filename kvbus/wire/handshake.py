@@ -309,7 +309,7 @@ class Handshake:
         )
 
     def _refuse_foreign_directory(self, hello: Hello) -> Refusal | None:
-        """Refuse a node of another cluster that has the same name. A former member is told that it has left instead."""
+        """Refuse a node of another cluster that has the same name. A former member learns of its removal instead."""
         local = self._local_hello
         if not self._is_foreign(hello) or self._has_left(hello):
             return None

@@ -75,7 +75,7 @@ MUTANTS = [
         test=f"{_TABLE}[owners-behind-empty-empty-accept]",
     ),
     Mutant(
-        "loss-is-not-logged", "the operator is not told of lost writes", loss_is_not_logged,
+        "loss-is-not-logged", "the cluster does not report lost writes", loss_is_not_logged,
         test=f"{_TABLE}[owners-behind-empty-empty-accept]",
     ),
 ]  # fmt: skip

@@ -5,7 +5,7 @@ The oracle has four invariants, and the cluster must serve in the end:
 1. No member discards the last copy of an acknowledged write without a command.
 2. A key whose replicas are all lost is refused, and is never reported as absent.
 3. No revision is issued twice.
-4. The operator is told.
+4. The cluster reports the loss.
 """
 
 from dataclasses import replace
@@ -156,13 +156,13 @@ def _check_service(cluster, *, has_data=True, are_all_up=True):
     if isinstance(missing, NoQuorum):
         assert not cluster.write()
         if are_all_up:
-            assert outcome is Outcome.LOST, "the operator is not told why the group refuses"
+            assert outcome is Outcome.LOST, "the cluster does not report why the group refuses"
             assert missing.details["cause"] == "data_lost"
             assert cluster.bystander in cluster.events("data_lost")
         return False
     assert has_data, "lost keys are reported as absent"
     if missing:
-        assert outcome is Outcome.INCOMPLETE, "the operator is not told that writes are missing"
+        assert outcome is Outcome.INCOMPLETE, "the cluster does not report that writes are missing"
         assert cluster.bystander in cluster.events("writes_may_be_lost")
     assert cluster.write()
     return True
@@ -190,7 +190,7 @@ def _return_volumes(cluster, fate_of, volumes, *, has_served):
 
 
 def _accept(cluster, fate_of):
-    """Give up the absent volumes, and accept the loss. The group keeps every write that an owner still has."""
+    """Accept the loss of the absent volumes. The group keeps every write that an owner still has."""
     for name in [name for name, fate in fate_of.items() if fate == ABSENT]:
         cluster.start_on(name, MemoryDisk())
     cluster.run()

@@ -23,7 +23,7 @@ def second_document(size=3):
 
 
 def weigh(weight):
-    """Return a change that sets the weight of n1. The weight tells the documents of one epoch apart."""
+    """Return a change that sets the weight of n1. The weight distinguishes the documents of one epoch."""
     return lambda document: set_weight(document, "n1", weight)
 
 

@@ -349,3 +349,7 @@ def test_group_that_lost_its_majority_before_it_had_a_keyspace_starts_only_while
     losses = Losses.from_fields(Losses(unused=frozenset(unused)).to_fields())
     loss = GroupEvidence(0, losses, reports, 3).decide(EPOCH, (), has_keyspaces=True)
     assert (loss and loss.outcome) is expected
+
+
+def test_consent_ends_the_exception_for_an_unused_group():
+    assert with_consent(document(Losses(unused=frozenset({0}))), [0], ()).losses.unused == frozenset()

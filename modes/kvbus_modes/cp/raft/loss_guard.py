@@ -1,7 +1,7 @@
 """Applies the topology's decisions about lost data (see :mod:`kvbus.cluster.loss_rules`) to this node's replicas.
 
 A group that continues after a loss does so in a term above all earlier ones. A volume that returns later can therefore
-tell that its log is from before the loss. If that log has writes that the group has not kept, they may be the last
+detect that its log predates the loss. If that log has writes that the group lacks, they may be the last
 copy. The node then stays apart like any other diverged node, instead of accepting a snapshot.
 """
 
@@ -66,7 +66,7 @@ class LossGuard:
                     out.trace("witness_log_discarded", group=group_id)
 
     def _must_discard(self, log: GroupLog, loss: GroupLoss) -> bool:
-        """Return whether a replica without data would win every election with entries that are given up."""
+        """Return whether a replica without data would win every election with entries whose loss was accepted."""
         is_ahead = loss.position < (log.last_term, log.last_index) and log.last_term < loss.term
         return loss.outcome is Outcome.ACCEPTED and is_ahead and not self._has_data(log)
 

@@ -77,7 +77,7 @@ class ReceiptKeys:
         is_short = origin is not None or self._writes_short_form
         prefixes = _hour_prefixes(key[:ENGINE_HEAD_BYTES], time_ms // _HOUR_MS, self._has_short_form, is_short)
         if self._is_time_unconfirmed:
-            # The only voter of a group serves without any peer, so nothing has told it whether its hour is right.
+            # The only voter of a group serves without any peer, so it cannot check its clock against theirs.
             stored = chain.from_iterable(map(self._stored_hours, self.prefixes(key[:ENGINE_HEAD_BYTES])))
             prefixes = [*dict.fromkeys(chain(prefixes, stored))]
         return [prefix + digest for prefix in prefixes]
