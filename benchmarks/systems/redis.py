@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 import socket
+import ssl
+from pathlib import Path
 
 from benchmarks.harness.measurement import BenchmarkError, Sample, Scenario, SystemName
 from benchmarks.harness.processes import HOST, Children
@@ -47,30 +49,51 @@ class Redis:
         return self._pids
 
 
-def start_servers(children: Children, program: str) -> tuple[int, list[int]]:
-    """Start a primary and its replicas with Redis's or Valkey's ``program``. Return its port and all process ids."""
+def start_servers(children: Children, program: str, pem: Path | None = None) -> tuple[int, list[int]]:
+    """Start a primary and its replicas with Redis's or Valkey's ``program``. Return its port and all process ids.
+
+    With ``pem``, which holds a self-signed certificate and its key, the servers accept only TLS connections.
+    """
     first, pids = free_base_port(1), list[int]()
     for number in range(_SERVERS):
         name, port = f"{program.removesuffix('-server')}-{number}", first + number
         data = children.folder / f"{name}.data"
         data.mkdir()
         command = [
-            program, "--bind", HOST, "--port", str(port), "--dir", str(data), "--save", "",
+            program, "--bind", HOST, *_port_options(port, pem), "--dir", str(data), "--save", "",
             "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0",
         ]  # fmt: skip
         replication = ["--replicaof", f"{HOST} {first}"] if number else []
         process = children.spawn(name, [*command, *replication])
         children.wait_for_port(name, process, port)
         pids.append(process.pid)
-    _wait_for_replicas(first)
+    _wait_for_replicas(first, pem)
     return first, pids
 
 
-def _wait_for_replicas(port: int) -> None:
+def _port_options(port: int, pem: Path | None) -> list[str]:
+    if pem is None:
+        return ["--port", str(port)]
+    return [
+        "--port", "0", "--tls-port", str(port), "--tls-replication", "yes",
+        "--tls-cert-file", str(pem), "--tls-key-file", str(pem), "--tls-ca-cert-file", str(pem),
+    ]  # fmt: skip
+
+
+def _connect(port: int, pem: Path | None) -> socket.socket:
+    connection = socket.create_connection((HOST, port), timeout=5)
+    if pem is None:
+        return connection
+    context = ssl.create_default_context(cafile=pem)
+    context.load_cert_chain(pem)
+    return context.wrap_socket(connection, server_hostname=HOST)
+
+
+def _wait_for_replicas(port: int, pem: Path | None) -> None:
     """Wait until the primary reports that all replicas are online."""
 
     def are_online() -> bool:
-        with socket.create_connection((HOST, port), timeout=5) as output:
+        with _connect(port, pem) as output:
             output.sendall(b"INFO replication\r\n")
             return output.recv(65_536).count(b"state=online") == _SERVERS - 1
 

@@ -1,8 +1,12 @@
 """``python -m benchmarks.ycsb``: YCSB's workloads A, B and F on kvbus, MongoDB and Valkey, in interleaved rounds.
 
-Records are JSON objects of 1 KB, which each read decodes, and keys are Zipfian. The benchmark skips a store that is not
-installed, and says how to install it. Valkey must be version 8.1 or newer. AP keyspaces skip workload F, because
-they keep concurrent changes as siblings, which is different work. The exit status is 1 if a call fails.
+Records are JSON objects of 1 KB, which each read decodes, and keys are Zipfian. All traffic is encrypted, also between
+the members: kvbus uses CURVE, and MongoDB and Valkey use TLS with client certificates. "kvbus R1" is an AP keyspace
+with ``r = 1`` and ``w = 3``. Every client has opened all its connections before the first round begins.
+
+The benchmark skips a store that is not installed, and says how to install it. Valkey must be version 8.1 or newer. AP
+keyspaces skip workload F, because they keep concurrent changes as siblings, which is different work. The exit status
+is 1 if a call fails.
 """
 
 from __future__ import annotations
@@ -20,39 +24,62 @@ import typer
 
 from benchmarks.harness.measurement import BenchmarkError, Sample
 from benchmarks.harness.processes import Children
-from benchmarks.ycsb.stores import Kvbus, MongoDb, Valkey
-from benchmarks.ycsb.workload import Callers, Calls, Keys, Round, Store, Workload
+from benchmarks.ycsb.callers import Callers, connect
+from benchmarks.ycsb.stores import PEERS, start_kvbus
+from benchmarks.ycsb.workload import Keys, Round, Target, Workload
+
+_ROWS = {f"{mix}:{kind}": (mix, kind) for mix, kind in product(Workload, Callers)}
 
 
 def main(
+    *,
     workload: Annotated[list[Workload] | None, typer.Option(help="The default is all.")] = None,
     callers: Annotated[list[Callers] | None, typer.Option(help="The default is all.")] = None,
+    row: Annotated[
+        list[str] | None,
+        typer.Option(metavar="WORKLOAD:CALLERS", help="Measure only this row, such as b:workers. It can be repeated."),
+    ] = None,
     rounds: Annotated[int, typer.Option(min=1)] = 3,
     seconds: Annotated[float, typer.Option(min=0.1, help="The length of a round.")] = 2,
     keys: Annotated[int, typer.Option(min=1, help="The number of records.")] = 20_000,
 ) -> None:
     """Run YCSB through each store's Python client, on three local members of each store."""
+    rows = chosen_rows(workload or (), callers or (), row or ())
     has_failed, zipfian = False, Keys(keys)
     with TemporaryDirectory(prefix="ycsb-") as folder, Children(Path(folder)) as children:
-        ap, cp = Kvbus(children, "ap"), Kvbus(children, "cp")
-        clients: dict[Store, Calls[object]] = {}
-        stores: list[Store] = [ap, cp, MongoDb(children), Valkey(children)]
-        for store in stores:
-            if remedy := store.missing():
-                print(f"{store.name} is missing: {remedy}.", flush=True)
+        ap, fast_reads, cp = start_kvbus(children, zipfian.names)
+        peers: list[Target] = []
+        for peer in PEERS:
+            if remedy := peer.missing():
+                print(f"{peer.name} is missing: {remedy}.", flush=True)
             else:
-                clients[store] = store.start(zipfian.names)
-        for mix, kind in product(workload or Workload, callers or Callers):
-            stores = [store for store in clients if store is not ap or mix is not Workload.F]
-            samples = {store.name: list[Sample]() for store in stores}
-            for turn in range(rounds):
-                for store in stores[turn % len(stores) :] + stores[: turn % len(stores)]:
-                    samples[store.name].append(Round(mix, zipfian, seconds).run(store, clients[store], kind))
-            peers = {name: theirs for name, theirs in samples.items() if name not in (ap.name, cp.name)}
+                peers.append(peer.start(children, zipfian.names))
+        for mix, kind in rows:
+            targets = [cp, *peers] if mix is Workload.F else [ap, fast_reads, cp, *peers]
+            samples = {target.name: list[Sample]() for target in targets}
+            with connect(kind, targets, zipfian) as run:
+                for turn in range(rounds):
+                    for target in targets[turn % len(targets) :] + targets[: turn % len(targets)]:
+                        current = Round(mix, seconds)
+                        samples[target.name].append(current.sample(run(target.name, current)))
+            theirs = {peer.name: samples[peer.name] for peer in peers}
             for name, own in samples.items():
-                print(f"{mix} {kind:7} {name:8}", summary(own, {} if name in peers else peers), flush=True)
+                print(f"{mix} {kind:7} {name:8}", summary(own, {} if name in theirs else theirs), flush=True)
                 has_failed |= any(sample.errors for sample in own)
     sys.exit(int(has_failed))
+
+
+def chosen_rows(
+    workloads: Sequence[Workload], callers: Sequence[Callers], rows: Sequence[str]
+) -> list[tuple[Workload, Callers]]:
+    """Return the rows that the options select."""
+    if not rows:
+        return list(product(workloads or Workload, callers or Callers))
+    if workloads or callers:
+        raise typer.BadParameter("--row cannot be combined with --workload or --callers")
+    if unknown := [row for row in rows if row.lower() not in _ROWS]:
+        raise typer.BadParameter(f"there is no row {unknown[0]!r}; choose from {', '.join(_ROWS)}")
+    return [_ROWS[row.lower()] for row in rows]
 
 
 def summary(own: Sequence[Sample], peers: dict[str, list[Sample]]) -> str:

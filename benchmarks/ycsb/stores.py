@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import AsyncGenerator, Awaitable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.measurement import BenchmarkError
@@ -16,18 +18,35 @@ from benchmarks.harness.processes import HOST, Children, module, run
 from benchmarks.systems.redis import start_servers
 from benchmarks.ycsb.workload import RECORDS, Calls, Record, modified
 from kvbus import AsyncClient, Client
+from kvbus.local.config_files import KEYS as KEYS_FOLDER
+from kvbus.security.key_files import FIRST_CLIENT
 from tests.live.local_cluster import LocalCluster
 from tests.live.ports import free_base_port
 
 _MEMBERS = 3
 _PREFIX = "users/"
 _START_SECONDS = 60
+_AP_KEYSPACES = "[keyspaces.default]\n[keyspaces.fast-reads]\nr = 1\nw = 3\n"
 
 
 def _missing(program: str, package: str, library: str) -> str | None:
-    remedies = [] if shutil.which(program) else [f"put {program} on the path (conda-forge has it in {package})"]
+    remedies = [
+        f"put {name} on the path (conda-forge has it in {source})"
+        for name, source in ((program, package), ("openssl", "openssl"))
+        if not shutil.which(name)
+    ]
     remedies += [] if find_spec(library) else [f"pip install {library}"]
     return " and ".join(remedies) or None
+
+
+def _create_certificate(pem: Path) -> Path:
+    """Write a self-signed certificate and its key to ``pem``, for the members and the clients of one store."""
+    command = [
+        "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+        "-subj", f"/O=ycsb/CN={HOST}", "-addext", f"subjectAltName=IP:{HOST}", "-keyout", str(pem), "-out", str(pem),
+    ]  # fmt: skip
+    run(command, _START_SECONDS)
+    return pem
 
 
 def _found(record: Any) -> Any:
@@ -36,34 +55,58 @@ def _found(record: Any) -> Any:
     return record
 
 
+@dataclass(frozen=True, slots=True)
 class Kvbus:
-    """kvbus in one mode, with its defaults. Of concurrent versions, the application takes the first."""
+    """A keyspace of a secured cluster. Of concurrent versions, the application takes the first."""
 
-    def __init__(self, children: Children, mode: str) -> None:
-        self.name, self._mode, self._children = f"kvbus {mode.upper()}", mode, children
-        self._cluster = LocalCluster(children.folder / mode, lambda words: run(module("kvbus", *words), _START_SECONDS))
+    name: str
+    addresses: list[str]
+    credentials: Path
+    keyspace: str
 
-    def missing(self) -> str | None:
-        return None
+    def fill(self, keys: list[str]) -> None:
+        with Client(self.addresses, key=self.credentials, keyspace=self.keyspace) as client:
+            values = dict.fromkeys((_PREFIX + key for key in keys), json.dumps(RECORDS[0]))
+            client.put_many(values, raise_on_error=True, deadline_ms=_START_SECONDS * 1000)
 
-    def start(self, keys: list[str]) -> Calls[object]:
-        self._children.cleanup.callback(self._cluster.down)
-        self._cluster.up(_MEMBERS, mode=self._mode)
-        client = self._children.cleanup.enter_context(Client(self._cluster.addresses))
-        values = dict.fromkeys((_PREFIX + key for key in keys), json.dumps(RECORDS[0]))
-        client.put_many(values, raise_on_error=True, deadline_ms=_START_SECONDS * 1000)
-        users = client.collection(_PREFIX, merge=_first)
-        return Calls(lambda key: _found(users.get(key)), users.put, lambda key: users.modify(key, _modified))
+    @contextmanager
+    def connect(self, callers: int) -> Generator[Calls[object]]:
+        with Client(self.addresses, key=self.credentials, keyspace=self.keyspace) as client:
+            client.ping()
+            users = client.collection(_PREFIX, merge=_first)
+            yield Calls(lambda key: _found(users.get(key)), users.put, lambda key: users.modify(key, _modified))
 
     @asynccontextmanager
-    async def async_calls(self) -> AsyncGenerator[Calls[Awaitable[object]]]:
-        async with AsyncClient(self._cluster.addresses) as client:
+    async def connect_async(self, callers: int) -> AsyncGenerator[Calls[Awaitable[object]]]:
+        async with AsyncClient(self.addresses, key=self.credentials, keyspace=self.keyspace) as client:
+            await client.ping()
             users = client.collection(_PREFIX, merge=_first)
 
             async def read(key: str) -> object:
                 return _found(await users.get(key))
 
             yield Calls(read, users.put, lambda key: users.modify(key, _modified))
+
+
+def start_kvbus(children: Children, keys: list[str]) -> list[Kvbus]:
+    """Start one cluster for each mode. Return the default AP keyspace, the one for fast reads, and the CP keyspace."""
+    ap, cp = _start_cluster(children, "ap", _AP_KEYSPACES), _start_cluster(children, "cp", "")
+    keyspaces = [
+        Kvbus("kvbus AP", *ap, "default"),
+        Kvbus("kvbus R1", *ap, "fast-reads"),
+        Kvbus("kvbus CP", *cp, "default"),
+    ]
+    for keyspace in keyspaces:
+        keyspace.fill(keys)
+    return keyspaces
+
+
+def _start_cluster(children: Children, mode: str, settings: str) -> tuple[list[str], Path]:
+    """Start a secured cluster, and return its addresses and a client's credentials."""
+    cluster = LocalCluster(children.folder / mode, lambda words: run(module("kvbus", *words), _START_SECONDS))
+    children.cleanup.callback(cluster.down)
+    cluster.up(_MEMBERS, settings, mode=mode, secure=True)
+    return cluster.addresses, cluster.folder / KEYS_FOLDER / f"{FIRST_CLIENT}.key"
 
 
 def _first(records: Sequence[Any]) -> Any:
@@ -79,36 +122,61 @@ class MongoDb:
 
     name = "MongoDB"
 
-    def __init__(self, children: Children) -> None:
-        self._children, self._url = children, ""
+    def __init__(self, hosts: list[str], pem: Path) -> None:
+        self._url = f"mongodb://{','.join(hosts)}/?replicaSet=ycsb&w=majority&journal=true&readConcernLevel=majority"
+        self._options = {
+            "tls": True,
+            "tlsCAFile": str(pem),
+            "tlsCertificateKeyFile": str(pem),
+            "serverSelectionTimeoutMS": _START_SECONDS * 1000,
+        }
 
-    def missing(self) -> str | None:
+    @staticmethod
+    def missing() -> str | None:
+        """Return a message that names the missing software and how to install it, or None."""
         return _missing("mongod", "mongodb", "pymongo")
 
-    def start(self, keys: list[str]) -> Calls[object]:
-        first, connect = free_base_port(1), import_module("pymongo").MongoClient
-        hosts = [self._start_member(port) for port in range(first, first + _MEMBERS)]
-        with connect(hosts[0], directConnection=True) as client:
+    @classmethod
+    def start(cls, children: Children, keys: list[str]) -> MongoDb:
+        """Start the members, and write each key once."""
+        first, pem = free_base_port(1), _create_certificate(children.folder / "mongodb.pem")
+        hosts = [cls._start_member(children, port, pem) for port in range(first, first + _MEMBERS)]
+        store, connect = cls(hosts, pem), import_module("pymongo").MongoClient
+        with connect(hosts[0], directConnection=True, **store._options) as client:
             members = [{"_id": number, "host": host} for number, host in enumerate(hosts)]
             client.admin.command("replSetInitiate", {"_id": "ycsb", "members": members})
-        self._url = f"mongodb://{','.join(hosts)}/?replicaSet=ycsb&w=majority&journal=true&readConcernLevel=majority"
-        client = connect(self._url, serverSelectionTimeoutMS=_START_SECONDS * 1000)
-        self._children.cleanup.callback(client.close)
-        users = client.ycsb.users
-        users.insert_many([{"_id": key, **RECORDS[0]} for key in keys])
+        with connect(store._url, **store._options) as client:
+            client.ycsb.users.insert_many([{"_id": key, **RECORDS[0]} for key in keys])
+            client.ycsb.pool.insert_many([{"_id": number} for number in range(3)])
+        return store
 
-        def read(key: str) -> Any:
-            return _found(users.find_one({"_id": key}))
+    @contextmanager
+    def connect(self, callers: int) -> Generator[Calls[object]]:
+        with import_module("pymongo").MongoClient(self._url, **self._options) as client:
+            cursors = self._exhaust_cursors(client, callers)
+            for cursor in cursors:
+                next(cursor)
+            for cursor in cursors:
+                cursor.to_list()
+            users = client.ycsb.users
 
-        def modify(key: str) -> None:
-            while not self._swap(users, read(key)).matched_count:
-                pass
+            def read(key: str) -> Any:
+                return _found(users.find_one({"_id": key}))
 
-        return Calls(read, partial(self._update, users), modify)
+            def modify(key: str) -> None:
+                while not self._swap(users, read(key)).matched_count:
+                    pass
+
+            yield Calls(read, partial(self._update, users), modify)
 
     @asynccontextmanager
-    async def async_calls(self) -> AsyncGenerator[Calls[Awaitable[object]]]:
-        async with import_module("pymongo").AsyncMongoClient(self._url) as client:
+    async def connect_async(self, callers: int) -> AsyncGenerator[Calls[Awaitable[object]]]:
+        async with import_module("pymongo").AsyncMongoClient(self._url, **self._options) as client:
+            cursors = self._exhaust_cursors(client, callers)
+            for cursor in cursors:
+                await anext(cursor)
+            for cursor in cursors:
+                await cursor.to_list()
             users = client.ycsb.users
 
             async def read(key: str) -> Any:
@@ -120,14 +188,25 @@ class MongoDb:
 
             yield Calls(read, partial(self._update, users), modify)
 
-    def _start_member(self, port: int) -> str:
+    @staticmethod
+    def _exhaust_cursors(client: Any, count: int) -> list[Any]:
+        """Return cursors that fill the pool, because each holds a connection from its first document to its last.
+
+        Concurrent calls would not fill it: pymongo opens only two connections at a time, and reuses the others.
+        """
+        exhaust = import_module("pymongo").CursorType.EXHAUST
+        return [client.ycsb.pool.find(cursor_type=exhaust, batch_size=2) for _ in range(count)]
+
+    @staticmethod
+    def _start_member(children: Children, port: int, pem: Path) -> str:
         name = f"mongod-{port}"
-        (data := self._children.folder / f"{name}.data").mkdir()
+        (data := children.folder / f"{name}.data").mkdir()
         command = [
             "mongod", "--replSet", "ycsb", "--bind_ip", HOST, "--nounixsocket", "--port", str(port),
             "--dbpath", str(data), "--wiredTigerCacheSizeGB", "0.25",
+            "--tlsMode", "requireTLS", "--tlsCertificateKeyFile", str(pem), "--tlsCAFile", str(pem),
         ]  # fmt: skip
-        self._children.wait_for_port(name, self._children.spawn(name, command), port, _START_SECONDS)
+        children.wait_for_port(name, children.spawn(name, command), port, _START_SECONDS)
         return f"{HOST}:{port}"
 
     @staticmethod
@@ -148,26 +227,43 @@ class Valkey:
 
     name = "Valkey"
 
-    def __init__(self, children: Children) -> None:
-        self._children, self._port = children, 0
+    def __init__(self, port: int, pem: Path) -> None:
+        self._options = {"host": HOST, "port": port, "ssl": True, "ssl_ca_certs": str(pem), "ssl_certfile": str(pem)}
 
-    def missing(self) -> str | None:
+    @staticmethod
+    def missing() -> str | None:
+        """Return a message that names the missing software and how to install it, or None."""
         return _missing("valkey-server", "valkey-server", "redis")
 
-    def start(self, keys: list[str]) -> Calls[object]:
-        self._port, _ = start_servers(self._children, "valkey-server")
-        client = self._children.cleanup.enter_context(import_module("redis").Redis(host=HOST, port=self._port))
-        client.mset(dict.fromkeys(keys, json.dumps(RECORDS[0])))
+    @classmethod
+    def start(cls, children: Children, keys: list[str]) -> Valkey:
+        """Start the members, and write each key once."""
+        pem = _create_certificate(children.folder / "valkey.pem")
+        port, _ = start_servers(children, "valkey-server", pem)
+        store = cls(port, pem)
+        with import_module("redis").Redis(**store._options) as client:
+            client.mset(dict.fromkeys(keys, json.dumps(RECORDS[0])))
+        return store
 
-        def modify(key: str) -> None:
-            while not self._swap(client, key, client.get(key))[0]:
-                pass
+    @contextmanager
+    def connect(self, callers: int) -> Generator[Calls[object]]:
+        with import_module("redis").Redis(**self._options) as client:
+            pool = client.connection_pool
+            for connection in [pool.get_connection() for _ in range(callers)]:
+                pool.release(connection)
 
-        return Calls(lambda key: json.loads(_found(client.get(key))), partial(self._set, client), modify)
+            def modify(key: str) -> None:
+                while not self._swap(client, key, client.get(key))[0]:
+                    pass
+
+            yield Calls(lambda key: json.loads(_found(client.get(key))), partial(self._set, client), modify)
 
     @asynccontextmanager
-    async def async_calls(self) -> AsyncGenerator[Calls[Awaitable[object]]]:
-        async with import_module("redis.asyncio").Redis(host=HOST, port=self._port) as client:
+    async def connect_async(self, callers: int) -> AsyncGenerator[Calls[Awaitable[object]]]:
+        async with import_module("redis.asyncio").Redis(**self._options) as client:
+            pool = client.connection_pool
+            for connection in [await pool.get_connection() for _ in range(callers)]:
+                await pool.release(connection)
 
             async def read(key: str) -> object:
                 return json.loads(_found(await client.get(key)))
@@ -186,3 +282,6 @@ class Valkey:
 
     def _swap(self, client: Any, key: str, old: bytes | None) -> Any:
         return self._set(client, key, modified(json.loads(_found(old))), "IFEQ", old)
+
+
+PEERS = (MongoDb, Valkey)

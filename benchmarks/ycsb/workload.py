@@ -1,12 +1,10 @@
-"""YCSB's records and mixes, and the three kinds of callers that run them."""
+"""YCSB's records and mixes, and the measurement of one round."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from itertools import accumulate
@@ -23,7 +21,6 @@ RECORDS: list[Record] = [
 ]
 """The records from which updates choose. Each has a counter and ten fields of 100 characters."""
 _ZIPF_EXPONENT = 0.99
-_THREADS, _TASKS = 16, 64
 
 Result = TypeVar("Result")
 
@@ -36,14 +33,6 @@ class Workload(StrEnum):
     F = "f"
 
 
-class Callers(StrEnum):
-    """One blocking caller, 16 threads or 64 asyncio tasks. The callers share one client."""
-
-    ONE = "one"
-    THREADS = "threads"
-    TASKS = "tasks"
-
-
 @dataclass(frozen=True, slots=True)
 class Calls(Generic[Result]):
     """The operations of one client. ``read`` raises if its key is missing, and ``modify`` never loses an update."""
@@ -53,20 +42,21 @@ class Calls(Generic[Result]):
     modify: Callable[[str], Result]
 
 
-class Store(Protocol):
-    """A store with three members."""
+class Target(Protocol):
+    """A running database or keyspace, which holds all keys. Worker processes receive a pickled copy.
 
-    name: str
+    A client that pools its connections has opened one for each of its ``callers`` before the calls are returned. TLS
+    handshakes would otherwise outlast the warm-up of a round.
+    """
 
-    def missing(self) -> str | None:
-        """Return a message that names the missing software and how to install it, or None."""
+    @property
+    def name(self) -> str: ...
+
+    def connect(self, callers: int) -> AbstractContextManager[Calls[object]]:
+        """Open a blocking client."""
         ...
 
-    def start(self, keys: list[str]) -> Calls[object]:
-        """Start the members, write each key once, and return the calls of a blocking client."""
-        ...
-
-    def async_calls(self) -> AbstractAsyncContextManager[Calls[Awaitable[object]]]:
+    def connect_async(self, callers: int) -> AbstractAsyncContextManager[Calls[Awaitable[object]]]:
         """Open an asyncio client."""
         ...
 
@@ -88,55 +78,61 @@ class Keys:
         return choices(self.names, cum_weights=self._weights)[0]
 
 
+@dataclass(slots=True)
+class Tally:
+    """The results of one caller in one round."""
+
+    latencies_us: list[float] = field(default_factory=list[float])
+    errors: list[str] = field(default_factory=list[str])
+    last_reply_at: float = 0.0
+
+
 class Round:
-    """One measurement of a workload. Calls start for ``seconds`` after a warm-up, and the last ones count too."""
+    """One measurement of a workload. Calls start for ``seconds`` after a warm-up, and the last ones count too.
 
-    def __init__(self, workload: Workload, keys: Keys, seconds: float) -> None:
-        self._workload, self._keys, self._seconds = workload, keys, seconds
-        self._begin = self._end = self._last_reply_at = 0.0
-        self._latencies_us: list[float] = []
-        self._errors: list[str] = []
+    The warm-up begins when the round is created. Processes can share a round, because they share the monotonic clock.
+    """
 
-    def run(self, store: Store, blocking: Calls[object], callers: Callers) -> Sample:
-        """Run the workload. ``blocking`` has the calls that ``store.start`` has returned."""
-        if callers is Callers.TASKS:
-            asyncio.run(self._run_tasks(store))
-        else:
-            self._start_clock()
-            with ThreadPoolExecutor(_THREADS) as pool:
-                list(pool.map(self._run_thread, [blocking] * (_THREADS if callers is Callers.THREADS else 1)))
-        seconds = max(self._last_reply_at, self._end) - self._begin
-        return Sample.of(self._latencies_us, seconds, len(self._errors), "".join(self._errors[-1:]))
+    def __init__(self, workload: Workload, seconds: float) -> None:
+        self._workload = workload
+        self._begin = monotonic() + WARMUP_SECONDS
+        self._end = self._begin + seconds
 
-    def _run_thread(self, calls: Calls[object]) -> None:
-        for call in self._draw_calls(calls):
+    def run(self, calls: Calls[object], keys: Keys) -> Tally:
+        """Make one call at a time until the round ends."""
+        tally = Tally()
+        for call in self._draw_calls(calls, keys):
             started_at = monotonic()
             try:
                 call()
-                self._record(started_at)
+                self._record(tally, started_at)
             except Exception as error:
-                self._errors.append(repr(error))
+                tally.errors.append(repr(error))
+        return tally
 
-    async def _run_tasks(self, store: Store) -> None:
-        async with store.async_calls() as calls:
-            # Some clients open a connection for each task, which can outlast the warm-up.
-            await asyncio.gather(*(calls.read(self._keys.draw()) for _ in range(_TASKS)))
-            self._start_clock()
-            await asyncio.gather(*(self._run_task(calls) for _ in range(_TASKS)))
-
-    async def _run_task(self, calls: Calls[Awaitable[object]]) -> None:
-        for call in self._draw_calls(calls):
+    async def run_async(self, calls: Calls[Awaitable[object]], keys: Keys) -> Tally:
+        """Await one call at a time until the round ends."""
+        tally = Tally()
+        for call in self._draw_calls(calls, keys):
             started_at = monotonic()
             try:
                 await call()
-                self._record(started_at)
+                self._record(tally, started_at)
             except Exception as error:
-                self._errors.append(repr(error))
+                tally.errors.append(repr(error))
+        return tally
 
-    def _draw_calls(self, calls: Calls[Result]) -> Iterator[Callable[[], Result]]:
+    def sample(self, tallies: Sequence[Tally]) -> Sample:
+        """Return the total rate of all callers, and the percentiles of all their calls."""
+        seconds = max(self._end, *(tally.last_reply_at for tally in tallies)) - self._begin
+        latencies_us = [latency for tally in tallies for latency in tally.latencies_us]
+        errors = [error for tally in tallies for error in tally.errors]
+        return Sample.of(latencies_us, seconds, len(errors), "".join(errors[-1:]))
+
+    def _draw_calls(self, calls: Calls[Result], keys: Keys) -> Iterator[Callable[[], Result]]:
         write_share = 0.05 if self._workload is Workload.B else 0.5
         while monotonic() < self._end:
-            key = self._keys.draw()
+            key = keys.draw()
             if random() >= write_share:
                 yield partial(calls.read, key)
             elif self._workload is Workload.F:
@@ -144,11 +140,7 @@ class Round:
             else:
                 yield partial(calls.update, key, choice(RECORDS))
 
-    def _start_clock(self) -> None:
-        self._begin = monotonic() + WARMUP_SECONDS
-        self._end = self._begin + self._seconds
-
-    def _record(self, started_at: float) -> None:
+    def _record(self, tally: Tally, started_at: float) -> None:
         if (now := monotonic()) >= self._begin:
-            self._last_reply_at = now
-            self._latencies_us.append((now - started_at) * 1e6)
+            tally.last_reply_at = now
+            tally.latencies_us.append((now - started_at) * 1e6)
