@@ -209,8 +209,8 @@ def _keep_readers(replaced: Path, descriptor: int, mode: int) -> None:
     if not (replaced.exists() and hasattr(os, "fchown")):
         return
     status = replaced.stat()
-    # Only root may give a file away, and some file systems have neither owners nor modes.
-    with suppress(PermissionError):
+    # Only root may give a file away, a container may not know the owner, and some file systems have no owners or modes.
+    with suppress(OSError):
         os.fchmod(descriptor, mode)
         os.fchown(descriptor, status.st_uid, status.st_gid)
         if not status.st_uid:

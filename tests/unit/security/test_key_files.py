@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 from collections.abc import Iterator
@@ -247,3 +248,12 @@ def test_files_that_root_replaces_stay_readable_for_their_users(keys, monkeypatc
     finally:
         os.umask(umask)
     assert access().items() >= before.items()
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP])
+def test_a_file_is_replaced_even_if_its_owner_cannot_be_kept(keys, monkeypatch, code):
+    def refuse(*_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "fchown", refuse)
+    assert add_client(keys, name="other", role="read", keyspaces=()).stat().st_mode & 0o777 == 0o600
