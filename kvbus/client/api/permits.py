@@ -22,6 +22,8 @@ class _Entry(NamedTuple, Generic[Permit]):
     holder: object
     # The entry of a ``with`` block lasts until its end, even if the permit is released inside the block.
     is_block: bool
+    # Whether the semaphore's ``release`` has released a block's permit, so that any holder's ``acquire`` may undo that.
+    is_vacant: bool = False
 
 
 class SemaphoreState(LockState, Generic[Permit]):
@@ -62,7 +64,8 @@ class SemaphoreState(LockState, Generic[Permit]):
     def _permit_to_acquire(self) -> Permit:
         """Return a new permit, or one that was released inside its ``with`` block, whose end then releases it again."""
         idle = [entry for entry in self._entries if not entry.permit._is_in_use]
-        return (self._own(idle) or idle)[0].permit if idle else self._new_permit()
+        reusable = self._own(idle) or [entry for entry in idle if entry.is_vacant]
+        return reusable[0].permit if reusable else self._new_permit()
 
     def _add(self, permit: Permit, *, is_block: bool) -> None:
         with self._entries_lock:
@@ -77,6 +80,8 @@ class SemaphoreState(LockState, Generic[Permit]):
             for entry in self._own(alike) or self._own(entries) or alike or entries:
                 if ends_block or not entry.is_block:
                     self._entries.remove(entry)
+                else:
+                    self._entries[self._entries.index(entry)] = entry._replace(is_vacant=True)
                 self._latest = entry.permit
                 break
             return self._latest

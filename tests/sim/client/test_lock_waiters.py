@@ -70,6 +70,16 @@ async def test_any_task_can_release_a_permit(kvbus_cluster):
             await limit.release()
 
 
+async def test_a_block_that_has_released_its_permit_early_leaves_other_permits_alone(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        limit = new_lock(client, 1)
+        async with limit as permit:
+            await permit.release()
+            await asyncio.create_task(limit.acquire())
+        assert (await held_keys(client), limit.is_held) == (1, True)
+        await limit.release()
+
+
 @pytest.mark.parametrize("size", [None, 4])
 async def test_waiters_are_served_in_order_and_at_once_with_a_few_requests_each(kvbus_cluster, size):
     async def work(number):
