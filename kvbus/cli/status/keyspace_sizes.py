@@ -12,6 +12,8 @@ from kvbus.core.metrics import stat_name
 SIZE_HEADINGS = ("stored", "largest node", "quota")
 _MAX_QUOTA_USAGE = 0.8
 """The same threshold as in the alert KvbusQuotaFilling."""
+_MIN_MEASURED_BYTES = 10_000
+"""A node counts whole blocks of its tables, so it may report 0 for a smaller keyspace."""
 
 
 class KeyspaceSize(NamedTuple):
@@ -28,8 +30,13 @@ class KeyspaceSize(NamedTuple):
     def cells(self) -> list[str]:
         """Return the cells below ``SIZE_HEADINGS``."""
         sizes = self.by_node.values()
-        stored = [size_text(sum(sizes)), size_text(max(sizes))] if sizes else ["–", "–"]
+        stored = [stored_text(sum(sizes)), stored_text(max(sizes))] if sizes else ["–", "–"]
         return [*stored, size_text(self.quota_bytes) if self.quota_bytes else "none"]
+
+
+def stored_text(size_bytes: int) -> str:
+    """Format the estimated size of a keyspace, without suggesting that a small one is empty."""
+    return size_text(size_bytes) if size_bytes >= _MIN_MEASURED_BYTES else f"< {_MIN_MEASURED_BYTES // 1000} kB"
 
 
 def keyspace_size(survey: Survey, name: str, settings: Mapping[str, object]) -> KeyspaceSize:

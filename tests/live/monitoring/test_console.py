@@ -115,7 +115,7 @@ def test_load_and_size_of_each_keyspace_are_shown(page, client):
     client.put("large", os.urandom(5000), keyspace="ledger")
     row = page.locator("#loads tr", has_text="ledger")
     expect(row.locator("td").first).to_have_text(re.compile(r"\d+"))
-    expect(row.locator("td").nth(-3)).to_contain_text("KiB")
+    expect(row.locator("td").nth(-3)).to_have_text(re.compile(r"^[\d.]+ KiB"))
     client.delete("large", keyspace="ledger")
 
 

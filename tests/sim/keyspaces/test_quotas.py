@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from kvbus.cli.status.command import status_report
-from kvbus.cli.status.keyspace_sizes import quota_warnings
+from kvbus.cli.status.keyspace_sizes import keyspace_size, quota_warnings
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import QuotaExceeded
 from kvbus.node.keyspace_stats import stored_bytes
@@ -244,3 +244,9 @@ def test_status_shows_the_sizes_and_warns_about_the_quota():
     (warning,) = quota_warnings(survey)
     assert "of its quota of 200.0 kB on n" in warning
     assert "so it refuses new data" in warning
+
+
+def test_a_keyspace_that_is_too_small_to_measure_is_not_shown_as_empty():
+    world = cluster("ap")
+    world.client("n1", keyspace="logs").put(b"order", b"beer")
+    assert keyspace_size(survey_of(world), "logs", {}).cells() == ["< 10 kB", "< 10 kB", "none"]

@@ -153,6 +153,12 @@ def test_keyspaces_are_summed_over_the_nodes_with_the_busiest_first() -> None:
     assert lines[-2:] == ["web_carts 80 1,200 2.0 MB 20.5 kB 1.0 GB –", "bank 100 0 0 0 – –"]
 
 
+def test_a_keyspace_that_is_too_small_to_measure_is_not_shown_as_empty() -> None:
+    shown, stats = StringIO(), {"keyspace_bank_operations_total": 0, "keyspace_bank_stored_kib": 0}
+    Console(width=80, file=shown).print(*load_sections([stats_window(stats, stats)]))
+    assert " ".join(shown.getvalue().splitlines()[-1].split()) == "bank 0 0 0 0 < 10 kB –"
+
+
 def test_nodes_of_an_earlier_version_have_no_load_sections() -> None:
     assert load_sections([stats_window({}, {})]) == []
 

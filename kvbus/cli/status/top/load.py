@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kvbus.cli.status.findings import names
+from kvbus.cli.status.keyspace_sizes import stored_text
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
 from kvbus.core.metrics import BACKGROUND_STAT, UNKNOWN_KEYSPACE, stat_name
 
@@ -66,7 +67,7 @@ def _keyspaces(windows: Collection[StatsWindow]) -> Table | None:
             Text(f"{refused[name]:,.0f}", "bold red" if refused[name] else ""),
             _size(received[name]),
             _size(sent[name]),
-            "–" if stored is None else _size(stored),
+            "–" if stored is None else stored_text(stored << 10),
             _quota_usage(windows, name),
         )
     return table

@@ -96,12 +96,15 @@ const keyspaceTable = (cluster) =>
   table([["Keyspace"], ["Mode"], ["Read", "minor"], ["Write", "minor"], ["A read sees", "minor wrap"], ["Without a quorum"]],
     cluster.keyspaces.map(({ name, mode, guarantees }) => [name, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), ...guarantees]));
 
+/** A node counts whole blocks of its tables, so it may report 0 for a small keyspace. */
+const storedSize = (bytes) => (bytes != null && bytes < 10_240 ? "< 10 KiB" : size(bytes));
+
 const loadTable = (cluster) =>
   table([["Keyspace"], ["Ops/s", "number"], ["Refused/s", "number"], ["Received/s", "number minor"], ["Sent/s", "number minor"], ["Stored", "number"],
     ["Largest node", "number minor"], ["Quota", "number"]],
     cluster.keyspace_loads.map((load) => [load.name, count(load.ops_per_second), count(load.refused_per_second),
-      size(load.received_bytes_per_second), size(load.sent_bytes_per_second), size(load.stored_bytes),
-      size(load.largest_node_bytes), size(load.quota_bytes)]));
+      size(load.received_bytes_per_second), size(load.sent_bytes_per_second), storedSize(load.stored_bytes),
+      storedSize(load.largest_node_bytes), size(load.quota_bytes)]));
 
 export function show(cluster) {
   render(byId("tiles"), tiles(cluster));
