@@ -84,13 +84,21 @@ test-live: $(TOOLS)
 
 test-all: test-data test-nightly
 
+# .ci/weekly runs each of these parts as a step of its own.
+LONG_PARTS := test-marked-long test-secured
+.PHONY: $(LONG_PARTS)
+test-long: $(TOOLS)
+	@$(MAKE) --jobs=1 --keep-going $(LONG_PARTS)
+
+test-marked-long: $(TOOLS)
+	@$(PYTEST) -s -m long
+
 # These live tests use only kvbus's own clients, so they can also run against secured clusters.
 SECURED := $(addprefix tests/live/,$(addsuffix .py,backup/test_dump_and_load cli/test_cli cli/test_storage_commands \
   cli/test_streams client/test_client_failover cluster/test_members cluster/test_rolling_restart cluster/test_stop \
   monitoring/test_http monitoring/test_top network/test_back_pressure network/test_overload \
   operations/test_first_session operations/test_strict_quorums tools/test_faults_live))
-test-long: $(TOOLS)
-	@$(PYTEST) -s -m long
+test-secured: $(TOOLS)
 	@work=$$(mktemp -d); trap 'rm -rf "$$work"' EXIT; $(BIN)/kvbus keygen --keys "$$work/keys" > /dev/null; \
 	KVBUS_TEST_KEYS="$$work/keys" KVBUS_KEY="$$work/keys/admin.key" $(PYTEST) $(SECURED)
 
