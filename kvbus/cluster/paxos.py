@@ -41,9 +41,10 @@ from random import Random
 from typing import NamedTuple, cast
 
 from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.core.quorum import mask_of
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.topology.lineage import supersedes
-from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 
 DOCUMENT = 0x30
@@ -99,8 +100,9 @@ class Paxos:
     ``save`` writes ``state`` to disk and returns False if it cannot. A vote is sent only after it is written. A chosen
     document is learned even if it cannot be written, so that the node can still propose and announce changes.
     ``durable_document`` is the newest document on disk. The rest of the node acts only on ``durable_document``, because
-    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders,
-    ``lineage`` returns the node's lineage, and ``diverged`` returns the members that stay apart with diverged data.
+    that document survives a restart. ``has_met_founders`` returns whether this acceptor has met the founders, and
+    ``lineage`` returns the node's lineage. ``diverged`` returns the members that stay apart with diverged data, each
+    with the :meth:`last_vote_epoch` that it has reported, or 0 if it has reported none.
     """
 
     def __init__(
@@ -111,7 +113,7 @@ class Paxos:
         rng: Random,
         has_met_founders: Callable[[], bool] = bool,
         lineage: Callable[[], str] = str,
-        diverged: Callable[[], NodeMask] = int,
+        diverged: Callable[[], Mapping[NodeIndex, int]] = dict[NodeIndex, int],
     ) -> None:
         self._has_met_founders, self._lineage, self._diverged = has_met_founders, lineage, diverged
         self.state = state
@@ -148,6 +150,10 @@ class Paxos:
     def is_unchanged(self) -> bool:
         """Return whether this node has the first document, and neither proposes nor has accepted another one."""
         return self.state.document.epoch == FIRST_EPOCH and self.state.value is None and self._phase == _IDLE
+
+    def last_vote_epoch(self) -> int:
+        """Return the epoch of the newest document that this node has learned or accepted."""
+        return self.state.document.epoch if self.state.value is None else self.state.value.epoch
 
     def receive(self, sender: NodeIndex, frame: bytes, now: float, send: Send) -> None:
         """Handle a Paxos message from another node.
@@ -288,7 +294,9 @@ class Paxos:
         document = self.state.document
         if self._has_timed_out and 2 * len(self._founding_votes) > len(document.voters()):
             return True
-        return document.is_decided_by(self._votes, self._proposed, self._write_failures, self._diverged())
+        # A diverged voter never votes again, but it may be the only one that remembers a chosen document.
+        abstainers = mask_of([node for node, epoch in self._diverged().items() if 0 < epoch <= document.epoch])
+        return document.is_decided_by(self._votes, self._proposed, self._write_failures, abstainers)
 
     def _next_proposal(self) -> Document | None:
         """Return the document that the first pending change produces.

@@ -357,6 +357,10 @@ def assemble(
     context = _context(config, keyspaces, topology, identity, engine, metrics)
     me, links = context.me, context.links
 
+    def diverged_voters() -> dict[NodeIndex, int]:
+        peers = [peer for peer in topology.state.voters() if links.diverged_peers >> peer & 1]
+        return {peer: handshake.last_vote_epochs.get(peer, 0) for peer in peers}
+
     def lineage() -> str:
         # The handshake is created after the modes.
         return handshake.lineage
@@ -420,7 +424,7 @@ def assemble(
     agreements = _agreements(config, topology)
     rng = Random(f"topology {config.name} {identity.node_id} {identity.incarnation}")
     paxos_state = paxos_state or PaxosState(document=topology.state, voter="")
-    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders, lineage, lambda: links.diverged_peers)
+    paxos = Paxos(me, paxos_state, save, rng, lambda: handshake.has_met_founders, lineage, diverged_voters)
     handshake: Handshake = Handshake(
         hello,
         topology.index,
@@ -433,6 +437,7 @@ def assemble(
         is_diverged=links.is_diverged,
         has_met_founders=identity.has_met_founders,
         is_unchanged=paxos.is_unchanged,
+        last_vote_epoch=paxos.last_vote_epoch,
     )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)

@@ -45,6 +45,7 @@ class PeerHandshakes:
             if refusal.is_foreign:
                 initiator.on_foreign_peer(acceptor_index)
             if refusal.is_diverged:
+                initiator.assembly.handshake.handle_last_vote(acceptor_index, refusal.last_vote_epoch)
                 initiator.on_diverged_peer(acceptor_index)
             if refusal.is_outdated:
                 acceptor.receive_offer(initiator.assembly.handshake.offer())

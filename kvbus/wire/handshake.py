@@ -44,6 +44,7 @@ class Refusal(NamedTuple):
         is_outdated: This node lacks the topology in which the sender joined, and asks the sender for it.
         is_foreign: The two nodes belong to different clusters.
         is_diverged: This node stays apart from all peers, so they must not wait for it.
+        last_vote_epoch: If this node has diverged, the epoch of the newest topology that it has learned or accepted.
         min_incarnation: The lowest incarnation for the sender's next start, or 0 if its clock will provide one.
     """
 
@@ -55,6 +56,7 @@ class Refusal(NamedTuple):
     fences_receiver: bool = False
     is_foreign: bool = False
     is_diverged: bool = False
+    last_vote_epoch: int = 0
 
 
 def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
@@ -86,7 +88,8 @@ class Handshake:
     peer shows that either is unusable, the node restarts by itself, with a higher incarnation or with a join.
 
     ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send. They
-    matter only for peers that do not list their keyspaces. ``is_unchanged`` returns ``Hello.is_unchanged``.
+    matter only for peers that do not list their keyspaces. ``is_unchanged`` returns ``Hello.is_unchanged``, and
+    ``last_vote_epoch`` returns ``Refusal.last_vote_epoch``.
 
     The caller persists the following attributes whenever ``has_unsaved_state`` is set.
 
@@ -119,6 +122,7 @@ class Handshake:
         is_diverged: bool = False,
         has_met_founders: bool = False,
         is_unchanged: Callable[[], bool] = bool,
+        last_vote_epoch: Callable[[], int] = int,
     ) -> None:
         self.lineage = local_hello.lineage
         self.has_met_founders = has_met_founders
@@ -128,7 +132,9 @@ class Handshake:
         self._document = None if topology is None else topology.state
         self.rollbacks = rollbacks or RollbackDetector()
         self.has_unsaved_state = False
-        self._is_diverged = is_diverged
+        self._is_diverged, self._last_vote_epoch = is_diverged, last_vote_epoch
+        # The latest ``Refusal.last_vote_epoch`` of each peer that has reported its divergence to this process.
+        self.last_vote_epochs: dict[NodeIndex, int] = {}
         self._local_hello = local_hello
         self._agreements = agreements or (lambda: [local_hello.agreement])
         self._members = members
@@ -325,7 +331,9 @@ class Handshake:
         if not self._is_diverged:
             return None
         return Refusal(
-            f"the CP data of {name} has diverged from the cluster's; see the log of {name}", is_diverged=True
+            f"the CP data of {name} has diverged from the cluster's; see the log of {name}",
+            is_diverged=True,
+            last_vote_epoch=self._last_vote_epoch(),
         )
 
     def _refuse_second_process(self, hello: Hello) -> Refusal | None:
@@ -571,6 +579,10 @@ class Handshake:
         is_unaccepted = self.copy_of > 0 or not self.joined
         if is_unaccepted and incarnation > max(self.min_incarnation, self._local_hello.incarnation):
             self.min_incarnation, self.has_unsaved_state = incarnation, True
+
+    def handle_last_vote(self, peer: NodeIndex, epoch: int) -> None:
+        """Record the ``Refusal.last_vote_epoch`` of a diverged peer."""
+        self.last_vote_epochs[peer] = epoch
 
     def mark_rebuilt(self) -> None:
         """Record that the rebuild is complete.

@@ -38,6 +38,8 @@ FOREIGN = 8
 """Follows a REFUSED, and says that the two nodes belong to different clusters."""
 DIVERGED = 9
 """Follows a REFUSED, and says that the sender stays apart because its CP data contradicts the cluster's."""
+LAST_VOTE = 10
+"""Precedes DIVERGED, and has the epoch of the newest topology that the sender has learned or accepted, as a u64."""
 FILLS = 1
 """A flag of WELCOME: the receiver's data directory replaces another one, so the receiver must rebuild its data."""
 

@@ -51,6 +51,12 @@ MUTANTS = [
         "only_a_promise_of_a_further_voter_for_this_round_counts",
     ),
     _mutant(
+        "forgets-diverged-vote",
+        "a proposer leaves out a diverged voter that has accepted a document",
+        ("_has_quorum", " if 0 < epoch <= document.epoch", ""),
+        "diverged_voter_is_left_out_only_if_it_cannot_know_of_a_chosen_document",
+    ),
+    _mutant(
         "promise-not-stored",
         "a restart forgets a promise",
         ("_persist", "self._save(state)", "self._save(replace(state, promised=state.accepted))"),

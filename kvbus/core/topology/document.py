@@ -230,7 +230,7 @@ class Document:
         votes: Mapping[NodeIndex, str],
         after: Document | None,
         write_failures: Collection[NodeIndex] = (),
-        diverged: NodeMask = 0,
+        abstainers: NodeMask = 0,
     ) -> bool:
         """Return whether the acceptors in ``votes`` form a quorum for the proposed document ``after``.
 
@@ -239,7 +239,7 @@ class Document:
 
         - A majority of the acceptors, each with the voter id that this document has registered for it.
         - All acceptors, under any ids. One acceptor may be missing if ``after`` force-removes or replaces it, or if
-          it is among the ``diverged`` members, which stay apart until an operator empties them.
+          it is among the ``abstainers``, which have accepted no later document than this one and never will.
 
         With three or more acceptors, any two such quorums intersect.
 
@@ -258,7 +258,7 @@ class Document:
             return not silent
         if self.epoch == FIRST_EPOCH:
             silent = [node for node in silent if node not in write_failures]
-        elif any(diverged >> node & 1 for node in silent):
+        elif any(abstainers >> node & 1 for node in silent):
             return True
         return all(
             after.entries[each].is_gone or after.entries[each].voter != self.entries[each].voter for each in silent

@@ -30,6 +30,7 @@ from kvbus.wire.peer_frames import (
     FENCED,
     FOREIGN,
     HELLO,
+    LAST_VOTE,
     LEFT,
     MAX_FRAME_BYTES,
     MAX_FRAMES,
@@ -303,6 +304,8 @@ class PeerPort:
                 self._mark_down(peer, "refused")
             elif frame == bytes([FOREIGN]):
                 self._foreign_peers |= 1 << peer
+            elif frame[:1] == bytes([LAST_VOTE]):
+                self._handshake.handle_last_vote(peer, int.from_bytes(frame[1:9], "little"))
             elif frame == bytes([DIVERGED]):
                 self._diverged_peers |= 1 << peer
             elif frame == bytes([OUTDATED]):
@@ -455,6 +458,7 @@ class PeerPort:
         if refusal.is_foreign:
             self._answer(routing_id, bytes([FOREIGN]))
         if refusal.is_diverged:
+            self._answer(routing_id, bytes([LAST_VOTE]) + refusal.last_vote_epoch.to_bytes(8, "little"))
             self._answer(routing_id, bytes([DIVERGED]))
         if refusal.is_outdated:
             if len(self._document_requests) >= _MAX_CONNECTIONS:

@@ -4,9 +4,13 @@ The first two voters propose different changes for one epoch. A sent message sta
 delivered at any time, any number of times or never. That covers loss, duplication and reordering. A proposer's timer
 may fire at any time, and any node may restart from its disk. A proposer requests another change after a restart.
 
-A document is *chosen* when a majority has accepted it under one ballot. In every state, at most one document is
-chosen, and no node has learned any other document. Announcements of the chosen document are left out, because a node
-that learns it only stops taking part, as if its messages were lost.
+Two further faults take a voter's memory away. A node may restart with an empty disk, which ends its connections and the
+messages on them. A node may also diverge, after which it only reports the epoch of its last vote to the proposers.
+
+A document is *chosen* when a majority has accepted it under one ballot and their first voter ids, or when a node has
+learned it. In every state, at most one document is chosen, and a majority has accepted it under one ballot and any ids.
+Announcements of the chosen document are left out, because a node that learns it only stops taking part, as if its
+messages were lost.
 """
 
 from collections import Counter, defaultdict, deque
@@ -19,7 +23,7 @@ from kvbus.core.topology.document import Document
 from tests.unit.cluster.stepped_paxos import Node, describe, weigh, weight_in
 
 _VOTERS, _PROPOSERS = range(3), range(2)
-_ROUND, _RESTART = "starts a round", "restarts"
+_ROUND, _RESTART, _LOSS, _DIVERGENCE = "starts a round", "restarts", "restarts with an empty disk", "diverges"
 _LONGER_THAN_ANY_TIMER_SECONDS = 100.0
 _MAX_EVENTS = 40
 """A node that reaches new states for longer than this probably has infinitely many."""
@@ -28,9 +32,11 @@ _TIMER_FIELDS = ("_retry_at", "_preemptions", "_round_seconds", "_rng")
 
 
 class Message(NamedTuple):
+    """A Paxos frame, or the epoch that a diverged sender reports."""
+
     sender: int
     receiver: int
-    frame: bytes
+    frame: bytes | int
 
 
 class NodeState(NamedTuple):
@@ -39,6 +45,7 @@ class NodeState(NamedTuple):
     index: int
     events: tuple
     votes: frozenset
+    votes_under_first_id: frozenset
     learned_weight: float | None
 
 
@@ -52,9 +59,12 @@ class State(NamedTuple):
     sent: int
     rounds: int
     restarts: int
+    emptied: tuple[int, ...]
+    diverging: tuple[int, ...]
 
     def covers(self, other):
         """Return whether every run from ``other``, which has the same nodes, is also possible from this state."""
+        # The nodes determine which faults are left.
         return not other.sent & ~self.sent and self.rounds >= other.rounds and self.restarts >= other.restarts
 
 
@@ -64,14 +74,18 @@ class Explorer:
     def __init__(self, document):
         self._document = document
         self._node_states, self._positions = [], {}
-        self._bits, self._bits_by_receiver = {}, [0 for _ in _VOTERS]
+        self._bits, self._bits_by_receiver, self._bits_by_sender = {}, [0 for _ in _VOTERS], [0 for _ in _VOTERS]
         # Many states of the cluster share a state of a node, so the real class runs only once for each step of a node.
         self._step, self._deliveries = cache(self._step), cache(self._deliveries)
         self.chosen_weights = set()
 
-    def explore(self, *, rounds, restarts):
-        """Check all runs with at most so many rounds and restarts in total, and return the number of states visited."""
-        first = State(tuple(self._replay(index, ())[0] for index in _VOTERS), 0, rounds, restarts)
+    def explore(self, *, rounds, restarts, emptied=(), diverging=()):
+        """Check all runs within the bound, and return the number of states visited.
+
+        A run has at most so many ``rounds`` and ``restarts`` in total. One of the nodes in ``emptied`` may lose its
+        disk, and one of those in ``diverging`` may diverge.
+        """
+        first = State(tuple(self._replay(index, ())[0] for index in _VOTERS), 0, rounds, restarts, emptied, diverging)
         origins, visited, stack = {first: None}, defaultdict(list), [first]
         while stack:
             state = stack.pop()
@@ -87,10 +101,10 @@ class Explorer:
 
     def _is_safe(self, state):
         nodes = [self._node_states[each] for each in state.nodes]
-        votes = Counter(vote for node in nodes for vote in node.votes)
-        chosen = {weight for (_, weight), count in votes.items() if 2 * count > len(nodes)}
+        chosen = _accepted_by_majority(node.votes_under_first_id for node in nodes)
+        chosen |= {node.learned_weight for node in nodes} - {None}
         self.chosen_weights |= chosen
-        return len(chosen) <= 1 and all(node.learned_weight in (None, *chosen) for node in nodes)
+        return len(chosen) <= 1 and chosen <= _accepted_by_majority(node.votes for node in nodes)
 
     def _successors(self, state):
         """Return the possible steps as a node's index, its event and the resulting state."""
@@ -102,11 +116,29 @@ class Explorer:
                 elif sent & ~state.sent:
                     # A response that changes no node only adds possibilities, so this step covers all others.
                     return [(index, message, state._replace(sent=state.sent | sent))]
-            if state.rounds and index in _PROPOSERS:
-                steps.append((index, _ROUND, *self._step(before, _ROUND)))
-            if state.restarts:
-                steps.append((index, _RESTART, *self._step(before, _RESTART)))
-        return [(index, event, _after(state, index, event, node, sent)) for index, event, node, sent in steps]
+            is_possible = {
+                _ROUND: state.rounds and index in _PROPOSERS,
+                _RESTART: state.restarts,
+                _LOSS: index in state.emptied,
+                _DIVERGENCE: index in state.diverging,
+            }
+            steps += [(index, event, *self._step(before, event)) for event in is_possible if is_possible[event]]
+        return [
+            (index, event, self._after(state, index, event, node, sent))
+            for index, event, node, sent in steps
+            if node != state.nodes[index]
+        ]
+
+    def _after(self, state, index, event, node, sent):
+        dropped = self._bits_by_receiver[index] | self._bits_by_sender[index] if event is _LOSS else 0
+        return State(
+            (*state.nodes[:index], node, *state.nodes[index + 1 :]),
+            state.sent & ~dropped | sent,
+            state.rounds - (event is _ROUND),
+            state.restarts - (event is _RESTART),
+            () if event is _LOSS else state.emptied,
+            () if event is _DIVERGENCE else state.diverging,
+        )
 
     def _deliveries(self, position, inbox):
         """Return the distinct results of delivering one message of ``inbox``, each with a message that gives it."""
@@ -116,43 +148,63 @@ class Explorer:
     def _step(self, position, event):
         """Return the position of a node's state after ``event``, and the messages that the node sends."""
         before = self._node_states[position]
-        if before.learned_weight is not None:
+        if _DIVERGENCE in before.events:
+            return position, 0
+        if before.learned_weight is not None and event is not _DIVERGENCE:
             # The node has gone on to the next epoch.
             return position, 0
         return self._replay(before.index, (*before.events, event))
 
     def _replay(self, index, events):
         node, sent, starts = Node(index, self._document, has_met_founders=True), [], 1
+        lost_votes = frozenset()
         for event in events:
             if event is _RESTART:
                 node.restart()
                 sent, starts = [], starts + 1
+            elif event is _LOSS:
+                lost_votes = _votes_of(node)
+                node.restart_empty()
+                sent, starts = [], starts + 1
+            elif event is _DIVERGENCE:
+                node.restart()
+                sent = [(each, node.paxos.last_vote_epoch()) for each in _PROPOSERS if each != index]
             elif event is _ROUND:
                 if not node.paxos.changes:
                     node.request(weigh(float(2 * starts + index)))
                 sent = node.wait(_LONGER_THAN_ANY_TIMER_SECONDS)
+            elif isinstance(event.frame, int):
+                node.diverged[event.sender], sent = event.frame, []
             else:
                 sent = node.receive(event.sender, event.frame)
-        votes = frozenset((ballot, weight_in(document)) for ballot, document in node.votes.items())
+        votes = (lost_votes | _votes_of(node), lost_votes if _LOSS in events else _votes_of(node))
         document = node.paxos.state.document
         learned_weight = None if document is self._document else weight_in(document)
         memory = {name: each for name, each in vars(node.paxos).items() if name not in _TIMER_FIELDS}
-        key = (index, index in _PROPOSERS and starts, votes, learned_weight or _frozen([node.disk, memory]))
+        faults = tuple(event for event in events if event in (_LOSS, _DIVERGENCE))
+        is_finished = learned_weight or _DIVERGENCE in events
+        state = learned_weight if is_finished else _frozen([node.disk, node.diverged, memory])
+        key = (index, index in _PROPOSERS and starts, faults, votes, state)
         if key not in self._positions:
             assert len(events) <= _MAX_EVENTS, f"repeated messages keep changing the state of n{index + 1}"
             self._positions[key] = len(self._node_states)
-            self._node_states.append(NodeState(index, events, votes, learned_weight))
+            self._node_states.append(NodeState(index, events, *votes, learned_weight))
         return self._positions[key], sum({self._bit_of(Message(index, *each)) for each in sent})
 
     def _bit_of(self, message):
         bit = self._bits.setdefault(message, 1 << len(self._bits))
         self._bits_by_receiver[message.receiver] |= bit
+        self._bits_by_sender[message.sender] |= bit
         return bit
 
 
-def _after(state, index, event, node, sent):
-    nodes = (*state.nodes[:index], node, *state.nodes[index + 1 :])
-    return State(nodes, state.sent | sent, state.rounds - (event is _ROUND), state.restarts - (event is _RESTART))
+def _votes_of(node):
+    return frozenset((ballot, weight_in(document)) for ballot, document in node.votes.items())
+
+
+def _accepted_by_majority(votes_by_node):
+    counts = Counter(vote for votes in votes_by_node for vote in votes)
+    return {weight for (_, weight), count in counts.items() if 2 * count > len(_VOTERS)}
 
 
 def _frozen(value):
@@ -176,6 +228,7 @@ def _steps_to(state, origins):
     while origins[state]:
         state, index, event = origins[state]
         if isinstance(event, Message):
-            event = f"receives from n{event.sender + 1}: {describe(event.frame)}"
+            frame = f"Diverged last_vote_epoch={event.frame}" if isinstance(event.frame, int) else describe(event.frame)
+            event = f"receives from n{event.sender + 1}: {frame}"
         steps.append(f"n{index + 1} {event}")
     return "\n".join(reversed(steps))

@@ -36,7 +36,8 @@ class Node:
 
     Attributes:
         outcomes: The results of the node's changes.
-        votes: The ballots that the node has ever accepted on its disk, with their documents.
+        votes: The ballots that the node has ever accepted on its current disk, with their documents.
+        diverged: The diverged voters that have refused this start, with the epochs of their last votes.
     """
 
     def __init__(self, index, document, *, has_met_founders=False):
@@ -46,7 +47,22 @@ class Node:
         self.restart()
 
     def restart(self):
-        self.paxos = Paxos(self.index, self.disk, self._save, Random(self.index), lambda: self.has_met_founders)
+        self.diverged = {}
+        self.paxos = Paxos(
+            self.index,
+            self.disk,
+            self._save,
+            Random(self.index),
+            lambda: self.has_met_founders,
+            str,
+            self.diverged.copy,
+        )
+
+    def restart_empty(self):
+        """Lose all votes, and continue with the same document under a new voter id."""
+        self.disk, self.has_met_founders = PaxosState(document=self.disk.document, voter=f"{self.disk.voter}+"), False
+        self.votes = {}
+        self.restart()
 
     def request(self, apply, deadline=inf):
         self.paxos.changes.append(Change(apply, self.outcomes.append, deadline))

@@ -125,6 +125,23 @@ def test_document_is_chosen_only_when_a_majority_has_accepted_it():
     assert (node.disk.document.epoch, weight_in(node.disk.document)) == (3, OWN_WEIGHT)
 
 
+@pytest.mark.parametrize(
+    ("last_event", "is_quorum"),
+    [("is behind", True), ("promised", True), ("accepted", False), ("learned", False), ("reports nothing", False)],
+)
+def test_diverged_voter_is_left_out_only_if_it_cannot_know_of_a_chosen_document(last_event, is_quorum):
+    """n2 has been emptied, so n3 may be the only voter that remembers a document that those two have chosen."""
+    diverged = Node(2, first_document() if last_event == "is behind" else SECOND)
+    if last_event in ("promised", "accepted"):
+        hear(diverged, 1, PREPARE if last_event == "promised" else ACCEPT, ballot=(1, 1), document=A)
+    if last_event == "learned":
+        diverged.paxos.learn(SECOND.next())
+    diverged.restart()
+    node, ballot = proposer()
+    node.diverged[2] = 0 if last_event == "reports nothing" else diverged.paxos.last_vote_epoch()
+    assert (grant(node, 1, PROMISE, ballot, voter="new") is not None) is is_quorum
+
+
 def test_preempted_proposer_ends_its_round_and_retries_with_a_higher_ballot():
     node, ballot = proposer()
     hear(node, 1, PROMISE, ballot=ballot, given=False, promised=(9, 1), voter="v1")

@@ -65,7 +65,7 @@ def test_votes_from_a_new_voter_id_count_only_if_all_voters_have_voted(
 
 
 @pytest.mark.parametrize(
-    ("size", "answers", "diverged", "is_decided"),
+    ("size", "answers", "abstainers", "is_decided"),
     [
         (3, {0: "v0", 1: "new"}, 0b100, True),
         (3, {0: "v0", 1: "new"}, 0b010, False),
@@ -73,9 +73,33 @@ def test_votes_from_a_new_voter_id_count_only_if_all_voters_have_voted(
         (5, {0: "v0", 1: "v1", 2: "new"}, 0b10000, False),
     ],
 )
-def test_all_voters_are_a_quorum_without_one_diverged_member(size, answers, diverged, is_decided):
+def test_all_voters_are_a_quorum_without_one_abstainer(size, answers, abstainers, is_decided):
     document = known(size)
-    assert document.is_decided_by(answers, document.next(), diverged=diverged) is is_decided
+    assert document.is_decided_by(answers, document.next(), abstainers=abstainers) is is_decided
+
+
+@pytest.mark.parametrize(
+    ("size", "is_first", "silent", "change", "is_decided"),
+    [
+        (3, False, [2], "removes", True),
+        (3, False, [2], "replaces", True),
+        (3, False, [2], "keeps", False),
+        (3, False, [2], "keeps, and the write has failed", False),
+        (3, True, [2], "keeps, and the write has failed", True),
+        (5, False, [3, 4], "removes", False),
+        (5, True, [3, 4], "removes", True),
+        (4, True, [2, 3], "removes", False),
+    ],
+)
+def test_unregistered_voters_decide_without_another_voter_only_if_the_change_gives_it_up(
+    size, is_first, silent, change, is_decided
+):
+    document = replace(known(size), epoch=1 if is_first else 2, owners=(tuple(range(size)),))
+    fields = {"removes": {"is_gone": True}, "replaces": {"voter": "next"}}.get(change, {})
+    entries = tuple(replace(each, **fields) if node in silent else each for node, each in enumerate(document.entries))
+    votes = {node: "new" for node in range(size) if node not in silent}
+    write_failures = silent if "failed" in change else ()
+    assert document.is_decided_by(votes, replace(document.next(), entries=entries), write_failures) is is_decided
 
 
 def test_the_first_change_needs_all_members() -> None:

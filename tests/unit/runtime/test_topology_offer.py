@@ -1,4 +1,4 @@
-"""A peer port asks an unknown member for its newer topology document, and passes on the frames of modes."""
+"""A peer port asks an unknown member for its newer topology document, and passes on frames and refusals."""
 
 from dataclasses import replace
 from unittest.mock import Mock
@@ -27,8 +27,9 @@ class Socket:
         self.far.inbox += frames[1:]
 
 
-def open_port(name, known, router, **hello):
-    handshake = Handshake(replace(OWN, name=name, **hello), known.index, {}, joined=True, topology=known)
+def open_port(name, known, router, options=None, **hello):
+    hello = replace(OWN, name=name, **hello)
+    handshake = Handshake(hello, known.index, {}, joined=True, topology=known, **options or {})
     return PeerPort(
         Mock(),
         router,
@@ -66,6 +67,21 @@ def test_a_document_is_taken_only_from_a_connection_that_was_asked_for_it(monkey
     assert offer_at(outdated) == newer.state.encode()
     router.inbox += unasked
     assert offer_at(outdated) == b""
+
+
+def test_a_diverged_node_reports_the_epoch_of_its_last_vote(monkeypatch):
+    monkeypatch.setattr("kvbus.runtime.transport.peer_port.plain_send", lambda socket: socket.send)
+    monkeypatch.setattr("kvbus.runtime.transport.peer_port.has_message", lambda socket: bool(socket.inbox))
+    router, dealer, members, tick = Socket(), Socket(), topology("n1", "n2"), Tick(0.0, 0)
+    router.far, dealer.far = dealer, router
+    diverged = open_port("n2", members, router, {"is_diverged": True, "last_vote_epoch": lambda: 1 << 40})
+    sender = open_port("n1", members, Socket())
+    sender.sockets[1] = PeerSocket(dealer, Mock(events=Mock(side_effect=[[True], []]), poll=Mock(return_value=False)))
+    sender.poll(0.0)
+    diverged.receive([])
+    sender.poll(0.1)
+    sender.report_events(tick)
+    assert (tick.diverged_peers, sender._handshake.last_vote_epochs) == (0b10, {1: 1 << 40})
 
 
 def test_a_node_that_announces_no_fragments_leaves_their_frame_kind_to_a_mode(monkeypatch):

@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from kvbus.cluster.rollback_detector import Position, RollbackDetector
+from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.changes import add_member, force_remove_members
-from kvbus.core.topology.features import CLUSTER_TIME
+from kvbus.core.topology.features import CLUSTER_TIME, FILE_KEYSPACES
 from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.wire.handshake import MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer, Refusal
 from tests.unit.wire.greetings import OWN, topology
@@ -99,6 +100,7 @@ def test_directory_that_missed_the_adoption_is_refused(own, hello, expected):
         ({}, {}, FOREIGN),
         ({}, {"name": "n9"}, FOREIGN),
         ({"removed": ["n2"]}, {}, HAS_LEFT),
+        ({"removed": ["n2"]}, {"epoch": 3}, FOREIGN),
         ({}, {"knows": ""}, None),
         ({}, {"former_ids": (PEER_ID,)}, None),
         ({"local": {"former_ids": (STRANGE_ID,)}}, {}, None),
@@ -111,7 +113,8 @@ def test_node_that_shares_no_history_is_foreign(own, hello, expected):
 
 
 def test_diverged_node_accepts_nobody():
-    assert_outcome(receiver(is_diverged=True), {}, Refusal("has diverged", is_diverged=True))
+    shake = receiver(is_diverged=True, last_vote_epoch=lambda: 7)
+    assert_outcome(shake, {}, Refusal("has diverged", is_diverged=True, last_vote_epoch=7))
 
 
 CLONE = Refusal("already running", fences=True)
@@ -180,6 +183,29 @@ def test_incompatible_node_is_fenced_only_by_a_member_that_it_has_met(own, hello
     assert_outcome(receiver(**own, document={"features": (CLUSTER_TIME,)}), hello, lacks_feature)
 
 
+CP, AP = (Keyspace(name="orders", mode=mode) for mode in ("cp", "ap"))
+CONFLICT = Refusal("[keyspaces.orders]", fences=True, fences_receiver=True)
+
+
+@pytest.mark.parametrize(
+    ("stored", "hello", "expected"),
+    [
+        (CP, {}, None),
+        (CP, {"cluster_agreement": "other"}, CONFLICT._replace(reason="was configured with other")),
+        (CP, {"keyspaces": {"orders": AP.layout}}, CONFLICT),
+        # The sender has the newer topology, so its own check decides.
+        (CP, {"keyspaces": {"orders": AP.layout}, "epoch": 3}, None),
+        # A sender that has stored no topology would serve the keyspace of its file.
+        (AP, {}, None),
+        (AP, {"epoch": 1}, CONFLICT),
+    ],
+)
+def test_member_that_lists_its_keyspaces_must_agree_on_the_cluster_and_on_each_keyspace(stored, hello, expected):
+    file = {"features": (FILE_KEYSPACES,), "cluster_agreement": "same", "keyspaces": {"orders": CP.layout}}
+    shake = receiver(local=file, document={"epoch": 2, "keyspaces": (stored,)})
+    assert_outcome(shake, {**file, "agreement": "other", "epoch": 2, **hello}, expected)
+
+
 def test_member_with_all_features_in_use_is_accepted():
     assert_outcome(receiver(document={"features": (CLUSTER_TIME,)}), {"features": (CLUSTER_TIME,)}, None)
 
@@ -245,6 +271,12 @@ def test_new_directory_takes_the_lineage_of_its_peers():
     shake.check_hello(replace(PEER, lineage=LINEAGE, knows=""))
     assert shake.established_lineage() == LINEAGE
     assert receiver().established_lineage() == ""
+
+
+def test_node_never_takes_another_lineage_from_a_peer():
+    shake = receiver(local={"lineage": LINEAGE}, known=False)
+    assert shake.check_hello(replace(PEER, lineage=lineage_of("tuesday"), knows="")) is None
+    assert shake.lineage == LINEAGE
 
 
 @pytest.mark.parametrize("seen", [None, PEERS_START._replace(start_id=6), PEERS_START])
@@ -405,3 +437,33 @@ def test_start_of_a_node_that_must_restart_stays_unchecked_when_the_last_unmet_m
     shake.topology.update(force_remove_members(shake.topology.state, "n3"))
     shake.topology_changed()
     assert (shake.must_restart, shake.rollbacks.unchecked_since_ms) == (True, 123)
+
+
+@pytest.mark.parametrize(("lineage", "starts"), [("", (90, 100)), (LINEAGE, ())])
+def test_node_lists_its_starts_until_its_adoption_is_complete(lineage, starts):
+    """Without the list, its peers could not refuse a directory that has missed the adoption."""
+    shake = receiver(local={"lineage": LINEAGE}, document={"epoch": 2, "lineage": lineage})
+    assert shake.hello_to("n2").adopting_starts == starts
+
+
+@pytest.mark.parametrize(("founders", "grows", "joined"), [(1, True, True), (1, False, False), (2, True, False)])
+def test_only_a_sole_founder_belongs_to_its_cluster_before_a_peer_has_accepted_it(founders, grows, joined):
+    members = topology(*("n1", "n2")[:founders])
+    shake = Handshake(LOCAL, members.index, {}, joined=False, topology=members)
+    stranger = shake.check_hello(replace(PEER, cluster="other"))
+    assert stranger.is_foreign is (founders == 1)
+    newcomer = replace(members.members[0], name="n3")
+    members.update(add_member(members.state, newcomer, "voter") if grows else members.state.next())
+    shake.topology_changed()
+    assert shake.local_hello.joined is joined
+
+
+def test_finished_rebuild_is_stored_and_is_not_repeated_for_the_same_start():
+    shake = receiver()
+    shake.handle_welcome(must_rebuild=True)
+    shake.rollbacks.loss, shake.rollbacks.unchecked_since_ms, shake.has_unsaved_state = "evidence", 123, False
+    assert shake.is_rebuilding
+    shake.mark_rebuilt()
+    shake.handle_welcome(must_rebuild=True)
+    assert (shake.is_rebuilding, shake.local_hello.rebuilt_in) == (False, LOCAL.incarnation)
+    assert (shake.rollbacks.loss, shake.rollbacks.unchecked_since_ms, shake.has_unsaved_state) == ("", 0, True)
