@@ -1,5 +1,7 @@
 """The rules that keep tombstone collection from bringing a deleted value back, or from removing a live one."""
 
+from functools import partial
+
 import pytest
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
@@ -140,6 +142,26 @@ def test_purge_removes_only_the_agreed_record_under_the_agreed_topology(is_rewri
 
 
 # ── the initiator ──
+
+
+@pytest.mark.parametrize("ending", ["is synced", "is rolled back"])
+def test_first_round_waits_until_the_initiators_tombstone_is_durable(ending, monkeypatch):
+    """A power failure or a full disk could otherwise bring back the old value after the initiator has agreed."""
+    cluster = Cluster()
+    engine, replica = cluster.engines[cluster.first], cluster.nodes[cluster.first].modes["ap"]._replica
+    engine.apply([cluster.key], [cluster.old_value])
+    engine.commit()
+    if ending == "is rolled back":
+        cluster.disks[cluster.first].capacity_bytes = 0
+    replica.merge_in_intact([cluster.key], [cluster.tombstone], Effects())
+    with monkeypatch.context() as slow_disk:
+        slow_disk.setattr(type(engine), "commit", lambda engine: engine.durable_lsn)
+        cluster.deliver(cluster.first, lambda tick: tick.jobs.append(GARBAGE_COLLECTION_JOB))
+        cluster.time.run(0.1)
+    assert cluster.times_asked(cluster.third) == []
+    cluster.deliver(cluster.first, partial(cluster._commit, cluster.first, cluster.starts[cluster.first]))
+    cluster.time.run(0.1)
+    assert bool(cluster.times_asked(cluster.third)) is (ending == "is synced")
 
 
 def test_rounds_are_a_pause_apart():

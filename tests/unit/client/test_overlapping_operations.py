@@ -1,4 +1,4 @@
-"""Two operations on one key are in flight together only if their order cannot matter."""
+"""Two operations on one key are in flight together only if their order cannot matter, or one frame keeps it."""
 
 from itertools import product
 
@@ -6,6 +6,7 @@ import pytest
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.machine.batching import Frame
 from kvbus.client.machine.per_key_order import KeyOrders, _are_interchangeable
 
 
@@ -49,3 +50,69 @@ def test_finished_transaction_does_not_change_the_order_of_later_operations(newe
         used = KeyOrders()
         starts_in(used, ["check"], newest_ends_first)
         assert starts_in(used, kinds, newest_ends_first) == starts_in(KeyOrders(), kinds, newest_ends_first), kinds
+
+
+class Call(Operation):
+    """An operation that records its caller."""
+
+
+def call(kind, caller=None, *, key=b"key", deadline_ms=5000, alone=False, **options):
+    made = Call(kind, RequestParams("default", deadline_ms, tuple(options.items())), key, b"value")
+    made.caller, made.alone = caller, alone
+    return made
+
+
+@pytest.mark.parametrize(
+    ("queued", "takes_gets", "taken"),
+    [
+        ([call("put"), call("get"), call("put")], True, 3),
+        ([call("put"), call("get"), call("put")], False, 1),
+        ([call("get", "task"), call("put", "other task"), call("put", "task")], True, 2),
+        ([call("get", r=3), call("put")], True, 0),
+        ([call("get", deadline_ms=1000)], True, 0),
+        ([call("get", deadline_ms=60_000)], True, 0),
+        ([call("put", ttl_ms=1), call("put")], True, 0),
+        ([call("put", alone=True), call("put")], True, 0),
+        ([call("delete"), call("put")], True, 0),
+    ],
+)
+def test_frame_takes_queued_operations_only_up_to_the_first_that_it_cannot_serve(queued, takes_gets, taken):
+    order, frame = KeyOrders(), Frame(0)
+    (first,) = order.begin([call("put"), *queued], 0.0)
+    frame.add(first)
+    order.add_queued_puts(frame, 100, takes_gets=takes_gets)
+    in_frame = [each for put in frame.operations for each in (put, *(frame.gets or {}).get(put, ()))]
+    assert in_frame == [first, *queued[:taken]]
+    assert order.waiting() == len(queued) - taken
+
+
+def test_puts_that_have_shared_a_frame_are_resent_one_after_the_other():
+    order, frame = KeyOrders(), Frame(0)
+    first, other_key, second, third = operations = [call("put"), call("put", key=b"other"), call("put"), call("put")]
+    for put in order.begin(operations, 0.0):
+        frame.add(put)
+    order.add_queued_puts(frame, 100, takes_gets=False)
+    assert frame.operations == operations
+    assert order.requeue(frame.operations) == [first, other_key]
+    assert [order.ended([each]) for each in (first, second)] == [[second], [third]]
+
+
+def transaction(*keys):
+    return call("txn", key=keys[0], expect=tuple((key, 1) for key in keys))
+
+
+def test_transaction_waits_for_the_earlier_operations_on_all_its_keys():
+    order, both = KeyOrders(), transaction(b"key", b"other")
+    first, second = order.begin([call("put"), call("put", key=b"other"), both], 0.0)
+    assert [order.ended([each]) for each in (first, second)] == [[], [both]]
+
+
+@pytest.mark.parametrize("is_shed", [False, True], ids=["overdue", "shed"])
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_operation_that_has_failed_in_the_queue_is_never_sent(is_transaction, is_shed):
+    order, queued = KeyOrders(), transaction(b"key", b"other") if is_transaction else call("put")
+    first, second = order.begin([call("put"), call("put", key=b"other"), queued], 0.0)
+    assert (order.shed_behind(first, 4.0) if is_shed else order.overdue(6.0)) == [queued]
+    if is_transaction:
+        assert order.ended([queued]) == []
+    assert [order.ended([each]) for each in (first, second)] == [[], []]

@@ -10,7 +10,8 @@ from kvbus.cluster.loss_rules import DirectoryReport
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.remains import Remains
 from kvbus.core.topology import Topology
-from kvbus.core.topology.losses import GroupLoss, Losses, Outcome
+from kvbus.core.topology.changes import force_remove_members
+from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
 from kvbus.errors import BadRequest
 from kvbus.plugins import capabilities_of, mode_plugin
 from tests.unit.core.members import member
@@ -22,19 +23,38 @@ EMPTIED = NEW._replace(has_lost=True)
 
 
 class Node:
-    """The monitor of n1, one of three owners of one partition, and the facts that the monitor reads."""
+    """The monitor of n1, one of the owners of one partition, and the facts that the monitor reads."""
 
-    def __init__(self, remains, *, mode="cp", is_emptied=False, is_new=False, epoch=EPOCH, loss=None):
-        self.topology = Topology.first(members=[member(f"n{i + 1}") for i in range(3)], partitions=1, replicas=3)
-        losses = Losses(groups={0: loss}, epoch=loss.epoch) if loss else Losses()
+    def __init__(
+        self,
+        remains,
+        *,
+        mode="cp",
+        is_emptied=False,
+        is_new=False,
+        epoch=EPOCH,
+        loss=None,
+        size=3,
+        restore=None,
+        **losses,
+    ):
+        """``restore`` is "copy" for a directory that knows that it is one, and "rollback" if a peer has noticed it."""
+        members = [member(f"n{i + 1}") for i in range(size)]
+        self.topology = Topology.first(members=members, partitions=1, replicas=size)
+        losses = Losses(groups={0: loss}, epoch=loss.epoch, **losses) if loss else Losses(**losses)
         self.topology.update(replace(self.topology.state, epoch=epoch, losses=losses))
         self.links, self.unmet, self.is_adopting, self._remains = SimpleNamespace(diverged_peers=0), 0, False, remains
         keyspaces = {"default": Keyspace(name="default", mode=mode)}
-        context = SimpleNamespace(me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=False)
-        readiness = SimpleNamespace(
-            is_rebuilding=is_emptied, is_adopting=lambda: self.is_adopting, unmet_members=lambda: self.unmet
+        context = SimpleNamespace(
+            me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=restore == "copy"
         )
-        directory = Directory("d0", int, is_new, False, lambda: False, lambda: is_emptied)
+        readiness = SimpleNamespace(
+            is_rebuilding=is_emptied or restore is not None,
+            is_adopting=lambda: self.is_adopting,
+            unmet_members=lambda: self.unmet,
+        )
+        has_replacements = is_emptied or restore == "copy"
+        directory = Directory("d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements)
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
         self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory, lambda: True)
 
@@ -48,8 +68,11 @@ class Node:
     def may_vote(self):
         return self.monitor.may_vote(0, self._remains)
 
+    def next_document(self):
+        return self.monitor.record_losses(NOW_MS, self.topology.state)
+
     def recorded_loss(self):
-        return self.monitor.record_losses(NOW_MS, self.topology.state).losses.groups.get(0)
+        return self.next_document().losses.groups.get(0)
 
 
 @pytest.mark.parametrize("doubt", [None, "no poll", "earlier series", "earlier epoch", "reconnected", "emptied too"])
@@ -112,6 +135,120 @@ def test_loss_is_recorded_only_when_every_member_has_reported_or_a_minority_abst
     assert (node.recorded_loss() is not None) is is_recorded
 
 
+def test_half_of_a_group_records_no_loss_without_the_diverged_half():
+    node = Node(EMPTIED, size=2)
+    node.links.diverged_peers = 0b10
+    assert node.recorded_loss() is None
+
+
+def test_member_whose_replica_has_a_leader_has_not_reported_on_its_group():
+    node = Node(EMPTIED)
+    node.hear(1, EMPTIED)
+    node.hear(2, None)
+    assert node.next_document() is node.topology.state
+
+
+ADOPTION = Consent(4, frozenset({0}), ("d0/0", "d1"), is_adoption=True)
+
+
+@pytest.mark.parametrize(
+    ("third", "consents", "outcome", "is_raised"),
+    [
+        (INTACT, (), Outcome.INCOMPLETE, True),
+        (INTACT, (ADOPTION._replace(is_adoption=False),), Outcome.ACCEPTED, True),
+        (INTACT, (ADOPTION,), Outcome.ACCEPTED, False),
+        (EMPTIED, (), Outcome.LOST, False),
+    ],
+)
+def test_group_that_continues_without_some_writes_repeats_no_revision(third, consents, outcome, is_raised):
+    node = Node(EMPTIED, consents=consents)
+    node.hear(1, EMPTIED)
+    node.hear(2, third)
+    after = node.next_document()
+    assert (after.losses.groups[0].outcome, after.losses.epoch) == (outcome, EPOCH + 1)
+    assert any(each.rev_base for each in after.keyspaces) is is_raised
+
+
+@pytest.mark.parametrize(
+    ("options", "has_lost", "is_emptied"),
+    [
+        ({}, False, False),
+        ({"is_emptied": True}, True, True),
+        ({"restore": "copy"}, True, False),
+        ({"restore": "rollback"}, True, False),
+    ],
+)
+def test_directory_reports_whether_it_was_emptied_or_restored(options, has_lost, is_emptied):
+    report = Node(NEW, **options).monitor.report()
+    assert (report.has_lost, report.groups[0].has_lost, report.is_emptied) == (has_lost, has_lost, is_emptied)
+
+
+@pytest.mark.parametrize(
+    ("remains", "outcome", "directory", "has_lost"),
+    [
+        (NEW, Outcome.LOST, "earlier", True),
+        (NEW, Outcome.ACCEPTED, "d0/0", True),
+        (NEW, Outcome.ACCEPTED, "earlier", False),
+        (INTACT, Outcome.ACCEPTED, "d0/0", False),
+    ],
+)
+def test_learner_of_a_recorded_loss_is_not_taken_for_a_new_replica(remains, outcome, directory, has_lost):
+    node = Node(remains, loss=GroupLoss(outcome, 4, {0: directory}))
+    assert node.monitor.report().groups[0].has_lost is has_lost
+
+
+@pytest.mark.parametrize(
+    ("remains", "options", "needs_reports"),
+    [
+        (INTACT, {}, False),
+        (NEW, {}, False),
+        (EMPTIED, {}, True),
+        (INTACT, {"loss": GroupLoss(Outcome.LOST, 4, {})}, True),
+        (NEW, {"consents": (ADOPTION,)}, True),
+        (INTACT, {"consents": (ADOPTION,)}, False),
+        (None, {"mode": "ap"}, False),
+        (None, {"mode": "ap", "is_emptied": True}, True),
+        (None, {"mode": "ap", "emptied": {0: "earlier"}}, True),
+    ],
+)
+def test_node_asks_for_reports_while_a_loss_may_have_to_be_recorded_or_ended(remains, options, needs_reports):
+    assert Node(remains, **options).monitor.poll(0.0) is needs_reports
+
+
+def test_loss_of_an_ap_partition_is_recorded():
+    node = Node(None, mode="ap", is_emptied=True)
+    for peer in (1, 2):
+        node.hear(peer, None, is_emptied=True)
+    assert node.next_document().losses.partitions == {0}
+
+
+@pytest.mark.parametrize(("seconds", "may_end"), [(1, False), (600, True)])
+def test_directory_that_may_be_new_is_not_trusted_at_once(seconds, may_end):
+    node = Node(None, mode="ap", is_emptied=True)
+    for now in (1000, 1000 + seconds):
+        node.monitor.poll(now)
+    for peer in (1, 2):
+        node.monitor.record_report(peer, EPOCH, DirectoryReport(f"d{peer}", False, False, True, {}))
+    assert node.monitor.may_end_rebuild() is may_end
+
+
+def test_forced_removal_consents_only_to_the_partitions_of_the_removed_member():
+    node = Node(INTACT)
+    before = replace(node.topology.state, owners=((0, 1), (1, 2)), goal=((0, 1), (1, 2)))
+    after = node.monitor.force_remove(lambda document: force_remove_members(document, "n3"), before)
+    assert [each.partitions for each in after.losses.consents] == [{1}]
+    assert node.monitor.force_remove(lambda document: document, after) is after
+
+
+@pytest.mark.parametrize(("mode", "unused"), [("ap", {0}), ("cp", set())])
+def test_removal_without_force_is_no_consent_and_marks_only_groups_without_keyspaces_as_unused(mode, unused):
+    node = Node(None, mode=mode, size=5)
+    before = replace(node.topology.state, replicas=3, owners=((0, 1, 2),), goal=((0, 1, 2),))
+    after = node.monitor.remove_safely(lambda document: force_remove_members(document, "n2,n3"), before)
+    assert (after.losses.unused, after.losses.consents) == (unused, ())
+    assert node.monitor.remove_safely(lambda document: document, after) is after
+
+
 def test_reports_are_not_applied_to_a_newer_document():
     node = Node(EMPTIED)
     for peer in (1, 2):
@@ -143,3 +280,10 @@ def test_adoption_waits_for_the_reports_of_all_members():
     assert node.monitor.adopt(lambda document: document.next(), node.topology.state) is None
     node.hear(2, INTACT)
     assert node.monitor.adopt(lambda document: document.next(), node.topology.state).losses.consents
+
+
+def test_adoption_that_is_complete_gives_no_further_consent():
+    node = Node(INTACT)
+    for peer in (1, 2):
+        node.hear(peer, INTACT)
+    assert node.monitor.adopt(lambda document: document, node.topology.state) is node.topology.state

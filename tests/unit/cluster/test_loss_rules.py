@@ -12,6 +12,7 @@ from kvbus.cluster.loss_rules import (
     record,
     with_consent,
     with_emptied_partitions,
+    with_unused_groups,
 )
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.remains import Remains
@@ -54,7 +55,7 @@ def decide(replicas, losses=NO_LOSSES, witnesses=(), has_keyspaces=True):
 
 def outcome(*arguments, **options):
     loss = decide(*arguments, **options)
-    return loss and loss.outcome
+    return loss and Outcome(loss.outcome)
 
 
 def recorded(outcome, directory_ids, term=1000):
@@ -82,6 +83,7 @@ def consent(*directory_ids, epoch=6, partition=0, is_adoption=False):
         ([EMPTIED, EMPTIED, EMPTIED], LOST),
         ([EMPTIED, EMPTIED, UNUSED_VOTER], LOST),
         ([EMPTIED, BEHIND, RECEIVING_SNAPSHOT], LOST),
+        ([EMPTIED, BEHIND, RECEIVING_SNAPSHOT._replace(first_index=51)], LOST),
     ],
 )
 def test_outcome_of_a_first_loss(replicas, expected):
@@ -93,6 +95,7 @@ def test_outcome_of_a_first_loss(replicas, expected):
     [
         ([EMPTIED, BEHIND], 51, None),
         ([EMPTIED, BEHIND], 52, LOST),
+        ([replica(10), BEHIND], 51, None),
         ([EMPTIED, ROLLED_BACK], 51, INCOMPLETE),
         ([EMPTIED, EMPTIED], 1, LOST),
     ],
@@ -141,6 +144,7 @@ def test_decision_is_made_once_for_each_set_of_directories():
     assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "v1"], term=3)) is None
     assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "earlier"])) is INCOMPLETE
     assert outcome([EMPTIED, BEHIND, witness(100)], recorded(INCOMPLETE, ["v0"], term=3), [2]) is LOST
+    assert outcome([EMPTIED, BEHIND, witness(100)], recorded(ACCEPTED, ["v0"]), [2]) is None
 
 
 def test_decision_names_the_lost_directories_and_the_newest_entry_and_skips_all_terms():
@@ -188,15 +192,22 @@ def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_li
     ("replicas", "earlier"),
     [
         ([EMPTIED, EMPTIED, replica(200, term=1001)], ((1000, (0, 0)),)),
+        ([EMPTIED, EMPTIED, replica(200, term=1000)], ((1000, (0, 0)),)),
         ([EMPTIED, EMPTIED, EMPTIED], ((1000, (0, 0)),)),
         ([EMPTIED, EMPTIED, INTACT], ()),
     ],
-    ids=["continued", "lost", "never acted on"],
+    ids=["continued", "continued in that term", "lost", "never acted on"],
 )
 def test_decision_remembers_where_the_group_has_continued_before(replicas, earlier):
     loss = decide(replicas, recorded(INCOMPLETE, "ab"))
     assert loss.earlier == earlier
     assert decode_document(document(Losses(groups={0: loss})).encode()).losses.groups == {0: loss}
+
+
+def test_group_has_not_continued_from_the_decision_that_it_is_lost():
+    returned = replica(200, has_lost=True, term=1000)
+    loss = decide([returned, returned, EMPTIED], recorded(LOST, "abc"))
+    assert (loss.outcome, loss.earlier) == (RETURNED, ())
 
 
 def test_group_without_keyspaces_needs_no_consent():
@@ -206,11 +217,12 @@ def test_group_without_keyspaces_needs_no_consent():
 # ── partitions without Raft groups ──
 
 
-def document(losses=NO_LOSSES, **fields):
-    """Return a topology of three members, in which the first two own the only partition."""
-    members = [Member(name=name, client="", peer="", gossip="") for name in ("n1", "n2", "n3")]
+def document(losses=NO_LOSSES, size=3, removed=(), **fields):
+    """Return a topology in which, by default, the first two members own the only partition."""
+    members = [Member(name=f"n{node + 1}", client="", peer="", gossip="") for node in range(size)]
     first = Topology.first(members=members, partitions=1, replicas=2).state
-    return replace(first, owners=((0, 1),), goal=((0, 1),), losses=losses, **fields)
+    entries = tuple(replace(each, is_gone=node in removed) for node, each in enumerate(first.entries))
+    return replace(first, **{"entries": entries, "owners": ((0, 1),), "goal": ((0, 1),), "losses": losses, **fields})
 
 
 def directories(*states):
@@ -269,6 +281,38 @@ def test_source_of_a_move_and_a_diverged_owner_still_have_the_partition():
     moving = document(moves={0: Move(target=1, source=2, epoch=1)})
     assert with_emptied_partitions(moving, directories("emptied", "emptied", "intact")) == NO_LOSSES
     assert is_accounted_for(document(), 0, 0, directories("emptied"), diverged=0b10)
+
+
+@pytest.mark.parametrize(
+    ("removed", "emptied", "is_lost"),
+    [
+        ((), {0, 1}, True),
+        ((), {0, 2}, False),
+        ((), {0, 3}, False),
+        ((), {0, 2, 3}, True),
+        ((3,), {0, 2}, True),
+        ((1, 2, 3), {0}, True),
+    ],
+)
+def test_moving_replica_is_lost_with_both_ends_and_a_removed_member_has_no_replica(removed, emptied, is_lost):
+    """The third owner is taking its replica over from n4."""
+    moving = document(size=4, removed=removed, owners=((0, 1, 2),), moves={0: Move(target=2, source=3, epoch=1)})
+    reports = directories(*("emptied" if node in emptied else "intact" for node in range(4)))
+    assert (with_emptied_partitions(moving, reports) != NO_LOSSES) is is_lost
+    assert is_accounted_for(moving, 0, 0, reports, diverged=0) is not is_lost
+
+
+def test_record_of_one_partition_does_not_cover_another_one_of_the_same_directories():
+    losses, reports = Losses(weakened=frozenset({1}), weakened_by={0: "v0", 1: "v1"}), directories(*["restored"] * 2)
+    before = document(losses, owners=((0, 1), (0, 1)))
+    assert not is_accounted_for(before, 0, 0, reports, diverged=0)
+    assert with_emptied_partitions(before, reports).weakened == {0, 1}
+    assert with_consent(before, [0], []).losses.weakened_by == losses.weakened_by
+
+
+def test_known_loss_counts_even_if_the_directory_has_not_met_all_members():
+    reports = {node: each._replace(is_unconfirmed=True) for node, each in directories("emptied", "emptied").items()}
+    assert with_emptied_partitions(document(), reports).partitions == {0}
 
 
 def test_consent_covers_an_emptied_partition():
@@ -353,3 +397,19 @@ def test_group_that_lost_its_majority_before_it_had_a_keyspace_starts_only_while
 
 def test_consent_ends_the_exception_for_an_unused_group():
     assert with_consent(document(Losses(unused=frozenset({0}))), [0], ()).losses.unused == frozenset()
+
+
+@pytest.mark.parametrize(
+    ("owners", "removed", "target", "is_unused"),
+    [
+        ((0, 1, 2), (1, 2), None, True),
+        ((0, 1, 2), (1,), 2, True),
+        ((0, 1, 2), (1,), None, False),
+        ((0, 1, 2), (), 2, False),
+        ((0, 1), (1,), None, False),
+    ],
+)
+def test_group_counts_as_unused_only_if_a_majority_is_being_replaced(owners, removed, target, is_unused):
+    moves = {} if target is None else {0: Move(target=target, source=None, epoch=1)}
+    after = with_unused_groups(document(removed=removed, owners=(owners,), moves=moves))
+    assert (after.losses.unused, "data_loss" in after.features) == ({0} if is_unused else set(), is_unused)

@@ -445,3 +445,9 @@ def test_append_after_an_entry_that_contradicts_a_committed_one_is_noticed():
     follower.hear(1, Heartbeat(1, 1, 2, 0))
     with pytest.raises(DivergenceError):
         follower.hear(2, AppendEntries(2, 2, 2, (), (), 0))
+
+
+def test_partial_snapshot_is_no_evidence_of_a_divergence():
+    log = Replica().group.log
+    log.begin_snapshot(5, 3)
+    assert not log.maybe_append(5, 2, (), (), 0)

@@ -16,7 +16,9 @@ LOSS_TERM, KEPT = 1000, (1, 2)
 """The term in which the group continues, and the last entry with which it continues."""
 
 
-def guarded(entries, outcome=None, *, term=LOSS_TERM, applied=0, is_witness=False, is_copy=False, is_learner=True):
+def guarded(
+    entries, outcome=None, *, term=LOSS_TERM, applied=0, is_witness=False, is_copy=False, is_learner=True, earlier=()
+):
     """Return a guard and a replica whose log has ``entries``, as pairs of term and contents."""
     replica = Replica()
     log = replica.group.log
@@ -28,7 +30,7 @@ def guarded(entries, outcome=None, *, term=LOSS_TERM, applied=0, is_witness=Fals
     log.save_hard_state(term, 0)
     if is_learner:
         log.demote()
-    losses = Losses(groups={GROUP: GroupLoss(outcome, 5, {}, LOSS_TERM, KEPT)} if outcome else {})
+    losses = Losses(groups={GROUP: GroupLoss(outcome, 5, {}, LOSS_TERM, KEPT, earlier)} if outcome else {})
     topology = SimpleNamespace(
         state=SimpleNamespace(losses=losses), witnesses=int(is_witness), raft_owners={GROUP: (0, 1, 2)}
     )
@@ -117,3 +119,25 @@ def test_replica_reports_a_loss_after_a_torn_log_or_an_incomplete_move(has_moved
     if has_moved:
         GroupLog(replica.engine.raft_log, GROUP, 1, move_epoch=7).record_takeover()
     assert guard.remains()[GROUP].has_lost is has_lost
+
+
+@pytest.mark.parametrize("is_learner", [False, True])
+def test_voter_without_entries_is_not_reported_as_a_new_replica(is_learner):
+    """A learner that has lost nothing would show that the group has never committed an entry."""
+    guard, _ = guarded([], is_learner=is_learner)
+    assert guard.remains()[GROUP].is_learner is is_learner
+
+
+def test_replica_keeps_its_vote_in_the_term_of_the_loss():
+    guard, replica = guarded(SAME, Outcome.ACCEPTED, is_learner=False)
+    replica.group.log.save_hard_state(LOSS_TERM, 2)
+    before = replica.engine.raft_log.hard_state(GROUP)
+    guard.poll(replica.now, replica.out, Effects())
+    assert replica.engine.raft_log.hard_state(GROUP) == before
+
+
+@pytest.mark.parametrize(("earlier_term", "has_diverged"), [(2, True), (1, False)])
+def test_volume_is_compared_with_the_first_loss_that_it_has_missed(earlier_term, has_diverged):
+    guard, _ = guarded(SAME, Outcome.ACCEPTED, earlier=((earlier_term, (1, 1)),))
+    with pytest.raises(DivergenceError) if has_diverged else nullcontext():
+        guard.check_new_leader(GROUP)
