@@ -7,10 +7,11 @@ from itertools import chain
 from typing import Any
 
 from kvbus.core.backup.marker import MARKER_KEY
-from kvbus.core.operations import KEY_KINDS, WATCH, WRITES
+from kvbus.core.operations import DIRECT_GET, KEY_KINDS, WATCH, WRITES
 from kvbus.core.request import Call
 from kvbus.errors import ClientError, Corrupt, Overloaded, TooLarge
 from kvbus.wire.cbor import BYTES, NUMBER, dumps, head, with_lists_of_one
+from kvbus.wire.plain_direct_gets import encode_direct_reply
 from kvbus.wire.typed_replies import convert_reply
 
 _ITEM_OVERHEAD_BYTES = 16
@@ -45,6 +46,8 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
         return dumps(_failure(call, call.error))
     if call.view is not None:
         return dumps(_typed_reply(call, reply_bytes))
+    if call.op == DIRECT_GET and type(call.id) is int and (plain := encode_direct_reply(call.id, call.fields or {})):
+        return plain
     has_extras = call.fields or call.packed or call.errors or call.degraded or call.receipt
     if not has_extras and call.explain is None and (plain := _plain_reply(call)):
         return plain

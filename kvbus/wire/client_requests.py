@@ -33,6 +33,7 @@ from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownK
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 from kvbus.wire.cbor import LARGE_BYTES, CborError, decode_large_map, decode_map
+from kvbus.wire.plain_direct_gets import Route, plain_direct_get
 from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
@@ -107,6 +108,13 @@ class RequestParser:
                     if waited_ms:
                         call.queue_seconds = waited_ms / 1000
                     return call
+            elif not waited_ms and (direct := plain_direct_get(body)) and len(direct[1]) <= self._limits.key_bytes:
+                (request_id, key, route, previous_us), op = direct, DIRECT_GET
+                if type(origin) is ClientOrigin and origin.grant is not None:
+                    origin.grant.check(op, {"ks": route[0]})
+                call = self._add_direct_get(origin, request_id, key, route, previous_us, False)
+                call.request_bytes, call.started_at = len(body), self.now
+                return call
             if len(body) > self._checked_bytes:
                 self._check_size(body)
                 request_id = request_fields.leading_id(body)
@@ -255,12 +263,25 @@ class RequestParser:
         key = request_fields.key(fields.get("key"), self._limits)
         if (epoch := request_fields.uint(fields, "epoch", 0, request_fields.MAX_ID - 1)) is None:
             raise BadRequest("direct_get needs epoch; send the epoch of the reply to topology")
-        first, quorum = request_fields.quorum(fields.get("nodes"))
+        route = name, epoch, *request_fields.quorum(fields.get("nodes"))
+        is_counted = request_fields.flag(fields, "counted")
+        previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
+        return self._add_direct_get(origin, request_id, key, route, previous_us, is_counted)
+
+    def _add_direct_get(
+        self,
+        origin: ClientOrigin | PeerOrigin,
+        request_id: int | bytes,
+        key: bytes,
+        route: Route,
+        previous_us: int | None,
+        is_counted: bool,
+    ) -> Call:
+        name, epoch, first, quorum = route
         call = DirectGetCall(origin, request_id, DIRECT_GET, DIRECT_GET, 1, False)
         call.keyspace, call.all_keys = name, (key,)
-        call.is_counted = "counted" in fields and request_fields.flag(fields, "counted")
-        call.previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
-        self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum, call.is_counted))
+        call.is_counted, call.previous_us = is_counted, previous_us
+        self._direct_gets.append(DirectGet(call, name, key, epoch, first, quorum, is_counted))
         return call
 
     def _transaction(

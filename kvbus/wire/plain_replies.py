@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import re
 
+from kvbus.wire.plain_patterns import ANY_NUMBER, BYTES_HEAD
+
 _PUT_FIELDS, _GET_FIELDS = 0xA3, 0xA4
-# Each pattern has two groups: an argument that is part of the item's first byte, or one that follows that byte.
-_NUMBER = rb"(?:([\x00-\x17])|[\x18-\x1b]((?<=\x18).|(?<=\x19)..|(?<=\x1a).{4}|(?<=\x1b).{8}))"
-_BYTES_HEAD = rb"(?:([\x40-\x57])|[\x58\x59]((?<=\x58).|(?<=\x59)..))"
-_match_start = re.compile(rb".\x62id%b\x62ok\xf5(\x66values(?:\x80|\x81%b))?" % (_NUMBER, _BYTES_HEAD), re.DOTALL).match
-_match_token = re.compile(rb"\x63(?:rev%b\Z|ctx%b)" % (_NUMBER, _BYTES_HEAD), re.DOTALL).match
+_match_start = re.compile(
+    rb".\x62id%b\x62ok\xf5(\x66values(?:\x80|\x81%b))?" % (ANY_NUMBER, BYTES_HEAD), re.DOTALL
+).match
+_match_token = re.compile(rb"\x63(?:rev%b\Z|ctx%b)" % (ANY_NUMBER, BYTES_HEAD), re.DOTALL).match
 _number = int.from_bytes
 
 
@@ -34,13 +35,17 @@ def plain_reply(body: bytes) -> tuple[int, list[bytes] | None, bytes | int] | No
         values = [body[start:end]]
     elif has_values:
         values = []
-    match = _match_token(body, end)
+    token = last_token(body, end)
+    return None if token is None else (_number(small_id or large_id), values, token)
+
+
+def last_token(body: bytes, position: int) -> bytes | int | None:
+    """Return the ``ctx`` or ``rev`` that takes the body from ``position`` to its end, or None if there is none."""
+    match = _match_token(body, position)
     if match is None:
         return None
     small_rev, large_rev, small_size, large_size = match.groups()
     if small_rev or large_rev:
-        return _number(small_id or large_id), values, _number(small_rev or large_rev)
+        return _number(small_rev or large_rev)
     ctx = body[match.end() :]
-    if len(ctx) != (_number(large_size) if large_size else small_size[0] & 0x1F):
-        return None
-    return _number(small_id or large_id), values, ctx
+    return ctx if len(ctx) == (_number(large_size) if large_size else small_size[0] & 0x1F) else None

@@ -1,7 +1,7 @@
-"""A fast path that parses the most common requests without the CBOR decoder, which takes three times as long.
+"""Encodes and parses the most common requests without the CBOR library, which takes three times as long.
 
 It handles a ``get`` or ``put`` without options whose fields are in the order of PROTOCOL.md: a numeric ``id``, ``op``,
-an optional ``ks``, ``key`` and ``value``. The result equals the decoder's. Any other body is left to the decoder.
+an optional ``ks``, ``key`` and ``value``. The results equal the library's. Any other body is left to the decoder.
 
 Source: RFC 8949, section 3.
 """
@@ -12,31 +12,39 @@ import re
 from functools import lru_cache
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.wire.cbor import BYTES, NUMBER, dumps, head
+from kvbus.wire.plain_patterns import KEY, SHORT_NUMBER, SHORT_TEXT
 
-_MAP_OF_THREE, _MAP_OF_FOUR, _TEXT, _BYTES = 0xA3, 0xA4, 0x60, 0x40
-
-
-def _counted(first_byte: int, sizes: range, each: bytes) -> bytes:
-    """Return a pattern that matches a length byte followed by that many bytes."""
-    return b"|".join(rb"\x%02x%b{%d}" % (first_byte + size, each, size) for size in sizes)
-
-
+_MAP_OF_THREE, _MAP_OF_FOUR = 0xA3, 0xA4
 _match = re.compile(
-    rb".\x62id(?:([\x00-\x17])|(\x1a....|\x19..|\x18.))\x62op\x63(?:get|(put))(?:\x62ks(%b))?\x63key(?:(%b)|\x58(%b))"
-    rb"(?(3)\x65value(\x58.|\x59..|[\x40-\x57])|\Z)"
-    % (
-        _counted(_TEXT, range(1, 24), b"[ -~]"),
-        _counted(_BYTES, range(1, 24), b"."),
-        _counted(0, range(24, 128), b"."),
-    ),
+    rb".\x62id%b\x62op\x63(?:get|(put))(?:\x62ks(%b))?\x63key%b(?(3)\x65value(\x58.|\x59..|[\x40-\x57])|\Z)"
+    % (SHORT_NUMBER, SHORT_TEXT, KEY),
     re.DOTALL,
 ).match
 _number = int.from_bytes
 
 
+def encode_plain_request(number: int, keyspace: str, key: bytes, value: bytes | None) -> bytes:
+    """Return the body of a put, or of a get if ``value`` is None."""
+    name = None if keyspace == DEFAULT_KEYSPACE else keyspace
+    if value is None:
+        first_byte, before_key = _MAP_OF_THREE + (name is not None), fields_before_key("get", name, len(key))
+        return b"%c\x62id%b%b%b" % (first_byte, head(NUMBER, number), before_key, key)
+    first_byte, before_key = _MAP_OF_FOUR + (name is not None), fields_before_key("put", name, len(key))
+    value_head = head(BYTES, len(value))
+    return b"%c\x62id%b%b%b\x65value%b%b" % (first_byte, head(NUMBER, number), before_key, key, value_head, value)
+
+
+@lru_cache(maxsize=4096)
+def fields_before_key(op: str, keyspace: str | None, key_size: int) -> bytes:
+    """Return the bytes of a request between its id and the contents of its key."""
+    fields = {"op": op} if keyspace is None else {"op": op, "ks": keyspace}
+    return dumps(fields)[1:] + dumps("key") + head(BYTES, key_size)
+
+
 @lru_cache(maxsize=4096)
 def _size_of(head: bytes) -> int:
-    return _number(head[1:]) if len(head) > 1 else head[0] - _BYTES
+    return _number(head[1:]) if len(head) > 1 else head[0] - BYTES
 
 
 def plain_request(body: bytes) -> tuple[int, str, bytes, bytes | None] | None:
@@ -53,7 +61,7 @@ def plain_request(body: bytes) -> tuple[int, str, bytes, bytes | None] | None:
         if len(value) != _size_of(size):
             return None
     return (
-        _number(small_id or large_id[1:]),
+        _number(small_id or large_id),
         keyspace[1:].decode() if keyspace else DEFAULT_KEYSPACE,
         (short_key or long_key)[1:],
         value,

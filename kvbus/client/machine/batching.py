@@ -19,6 +19,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.operations import BATCH_FOR
 from kvbus.core.transaction import TXN
 from kvbus.wire.cbor import dumps
+from kvbus.wire.plain_requests import encode_plain_request
 
 FRAME_KEYS = 256
 """The default maximum number of operations in a frame.
@@ -66,8 +67,17 @@ class Frame:
         operations = self.operations
         first = operations[0]
         kind = first.kind
-        fields: dict[str, object] = {"id": request_id, "op": kind}
         keyspace, deadline_ms, options, _ = first.params
+        left_ms = round((first.deadline - now) * 1000)
+        if left_ms < deadline_ms:
+            deadline_ms = max(1, left_ms)
+        has_extras = options or with_leader or first.ctx is not None or deadline_ms != DEFAULT_DEADLINE_MS
+        if len(operations) == 1 and first.key and not has_extras:
+            if kind == "get":
+                return encode_plain_request(request_id, keyspace, first.key, None)
+            if kind == "put" and type(first.value) is bytes:
+                return encode_plain_request(request_id, keyspace, first.key, first.value)
+        fields: dict[str, object] = {"id": request_id, "op": kind}
         if keyspace != DEFAULT_KEYSPACE:
             fields["ks"] = keyspace
         if len(operations) > 1 and kind in BATCH_FOR:
@@ -83,9 +93,6 @@ class Frame:
             fields.update(options)
         if kind == "incr" and len(operations) > 1:
             fields["by"] = _step(first) * len(operations)
-        left_ms = round((first.deadline - now) * 1000)
-        if left_ms < deadline_ms:
-            deadline_ms = max(1, left_ms)
         if deadline_ms != DEFAULT_DEADLINE_MS:
             fields["deadline_ms"] = deadline_ms
         if with_leader:

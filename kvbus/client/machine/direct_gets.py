@@ -16,9 +16,8 @@ from kvbus.client.machine.leader_hints import LeaderHints
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields, Outcome, plain_outcome
-from kvbus.core.operations import DIRECT_GET
 from kvbus.core.request import MAX_DEADLINE_MS
-from kvbus.wire.cbor import dumps
+from kvbus.wire.plain_direct_gets import encode_direct_get
 
 _MIN_DEADLINE_SECONDS = 0.2
 """A get with less time left is not sent directly, because a fallback might not finish."""
@@ -120,19 +119,9 @@ class DirectGets:
                 return []
             if not self._supporting[address]:
                 previous_us = None
-        request: dict[str, object] = {
-            "id": request_id,
-            "op": DIRECT_GET,
-            "ks": keyspace,
-            "key": key,
-            "epoch": table.epoch,
-            "nodes": [*nodes.values()],
-        }
-        if previous_us is not None:
-            request["previous_us"] = previous_us
-        if keyspace in self._counted:
-            request["counted"] = True
-        body, late_at = dumps(request), now + min(_SILENCE_SECONDS, seconds / 4)
+        positions, is_counted = (*nodes.values(),), keyspace in self._counted
+        body = encode_direct_get(request_id, keyspace, key, table.epoch, positions, previous_us, is_counted)
+        late_at = now + min(_SILENCE_SECONDS, seconds / 4)
         self.attempt = _Attempt(request_id, get, nodes, raft_group, now, late_at, len(nodes))
         self.awaited.update(dict.fromkeys(nodes, self.attempt))
         return [(address, body) for address in nodes]

@@ -77,6 +77,7 @@ from kvbus.errors import (
     TooLarge,
 )
 from kvbus.wire.cbor import CborError, decode_map
+from kvbus.wire.plain_direct_gets import plain_direct_reply
 from kvbus.wire.plain_replies import plain_reply
 
 MARGIN_SECONDS = 0.25
@@ -464,6 +465,9 @@ class ClientMachine:
             node.heard_at = now
             if node.probe_at < inf:
                 self._health.clear_suspicion(address, now)
+        direct_gets = self._direct_gets
+        if direct_gets.attempt and (reply := plain_direct_reply(body)) and direct_gets.on_reply(address, reply, now):
+            return
         if self._in_flight and (plain := plain_reply(body)) is not None:
             number, values, token = plain
             if (sent := self._in_flight.get(number)) is not None and sent.address == address:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_replies import encode_reply
-from kvbus.wire.plain_requests import plain_request
+from kvbus.wire.plain_requests import encode_plain_request, plain_request
 
 NUMBERS = st.sampled_from([0, 23, 24, 255, 256, 65535, 65536, 2**32 - 1]) | st.integers(0, 2**32 - 1)
 VALUES = st.binary(max_size=30) | st.sampled_from([23, 24, 255, 256, 65535]).map(bytes)
@@ -27,6 +27,11 @@ def fields_of(number: int, keyspace: str, key: bytes, value: bytes | None) -> di
 def test_fast_path_parses_only_requests_without_options(asked: tuple[int, str, bytes, bytes | None]) -> None:
     assert plain_request(dumps(fields_of(*asked))) == asked
     assert plain_request(dumps({**fields_of(*asked), "deadline_ms": 5})) is None
+
+
+@given(NUMBERS | st.just(2**53 - 1), st.just("default") | st.text(max_size=30), KEYS, st.none() | VALUES)
+def test_plain_request_matches_the_cbor_encoder(number, keyspace, key, value):
+    assert encode_plain_request(number, keyspace, key, value) == dumps(fields_of(number, keyspace, key, value))
 
 
 @given(REQUESTS, st.binary(max_size=2))
