@@ -1,4 +1,6 @@
-"""Direct gets: a lone get asks a read quorum itself, which saves a round trip. Source: PROTOCOL.md, "Direct gets".
+"""Direct gets: a lone get asks a read quorum itself. Source: PROTOCOL.md, "Direct gets".
+
+This saves a round trip between the nodes. A quorum of one replica saves only the work of a coordinator.
 
 The result is accepted only if all replicas report the same stamp. Otherwise the get *falls back* to an ordinary
 request, so merging, read repair, hedging and errors stay in the nodes. Each fallback pauses direct gets, which keeps
@@ -113,7 +115,8 @@ class DirectGets:
             self._quorums[keyspace, group, first] = quorum
         if not (nodes := quorum.nodes):
             return []
-        previous_us = self._previous_us.get(keyspace)
+        # A node that is the whole quorum measures the latency itself.
+        previous_us = self._previous_us.get(keyspace) if len(nodes) > 1 else None
         for address in nodes:
             if not self._is_available(address, now):
                 return []
@@ -130,14 +133,16 @@ class DirectGets:
         return address in self._supporting and address not in self.awaited and self._links.is_usable(address, now)
 
     def _choose(self, table: RoutingTable, keyspace: str, group: int, first: str, now: float) -> dict[str, int]:
-        """Return a quorum of local replicas, or nothing if there is none or if ``first`` needs no other replica."""
+        """Return a quorum of local replicas, or nothing if there is none."""
         replicas, local, dc = table.groups[group], self._links.local, table.dcs.get(first, "")
         size = table.read_quorums.get(keyspace, {}).get(dc, 0)
+        # In a Raft group, a direct get relies on a follower that confirms the leader's term.
+        min_size = 2 if keyspace in table.raft_keyspaces else 1
         others = [each for each in replicas if (not local or each in local) and self._is_available(each, now)]
-        if first not in others or not 1 < size <= len(others):
+        if first not in others or not min_size <= size <= len(others):
             return {}
         others.remove(first)
-        turn = (self._node_offset + int(now / _ROTATION_SECONDS)) % len(others)
+        turn = (self._node_offset + int(now / _ROTATION_SECONDS)) % max(1, len(others))
         others = sorted(others[turn:] + others[:turn], key=lambda each: table.dcs.get(each) != dc)
         return {address: table.addresses.index(address) for address in (first, *others[: size - 1])}
 

@@ -100,6 +100,8 @@ def disable_direct_gets(monkeypatch):
         ("ap", {}),
         ("ap", {"typed": True}),
         ("ap", {"conflicts": "newest"}),
+        ("ap", {"r": 1, "w": 3}),
+        ("ap", {"r": 1, "w": 3, "typed": True}),
         ("cp", {"rev_base": 1000}),
         ("cp", {"typed": True}),
     ],
@@ -110,11 +112,11 @@ def test_direct_get_returns_the_same_reply_as_a_coordinator(mode, settings):
     single.put(b"deleted", b"v")
     single.delete(b"deleted")
     single.put(b"empty", b"", ttl_ms=60_000)
-    if not settings:
+    if mode == "ap" and "typed" not in settings:
         single.put(b"k", b"sibling", ctx=b"")
     client, keys = world.connect(), [b"k", b"deleted", b"empty", b"absent"]
     replies = [(reply, reply.rev) for reply in map(client.get, keys)]
-    assert world.ops == DIRECT * 4
+    assert world.ops == ["direct_get"] * 4 * settings.get("r", 2)
     assert replies == [(reply, reply.rev) for reply in map(single.get, keys)]
 
 
@@ -127,6 +129,25 @@ def test_get_takes_one_round_trip_instead_of_two(mode, monkeypatch):
     assert median(world.time_gets(client, 9)) == pytest.approx(0.002)
     disable_direct_gets(monkeypatch)
     assert median(world.time_gets(client, 9)) == pytest.approx(0.004)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_only_replica_of_a_read_quorum_counts_and_times_the_get_itself(nodes, monkeypatch):
+    monkeypatch.setattr(network, "_DELAY_SECONDS", 0.001)
+    world = Cluster("ap", nodes, {"n": nodes, "r": 1, "w": nodes})
+    client = world.connect()
+    latencies = [process.node.metrics.request_seconds["get", "ap", "ok"] for process in world.processes.values()]
+    counted, seconds = world.counted_gets("ap"), sum(each.total for each in latencies)
+    assert min(world.time_gets(client, 9)) >= 0.002
+    assert world.ops == ["direct_get"] * 9
+    assert world.counted_gets("ap") == counted + 9
+    assert sum(each.total for each in latencies) - seconds < 0.002
+
+
+def test_only_voter_of_a_raft_group_gets_no_direct_get():
+    world = Cluster("cp", 1, {"n": 1})
+    assert world.connect().get(b"k").value == b"old"
+    assert world.ops == ["get"]
 
 
 @both_modes
@@ -426,7 +447,7 @@ def test_older_nodes_receive_no_direct_gets(monkeypatch):
         assert world.ops == ["get"]
 
 
-@pytest.mark.parametrize(("r", "ops"), [("local_quorum", DIRECT), ("quorum", ["get"]), (1, ["get"])])
+@pytest.mark.parametrize(("r", "ops"), [("local_quorum", DIRECT), ("quorum", ["get"]), (1, ["direct_get"])])
 def test_direct_get_stays_in_the_local_data_centre(r, ops):
     dcs = {f"n{number}": "dc1" if number <= 3 else "dc2" for number in range(1, 7)}
     world = Cluster("ap", 6, {"n": 6, "r": r}, sites=Sites(dcs=dcs, replicas={"dc1": 3, "dc2": 3}, witnesses=()))
