@@ -33,7 +33,7 @@ from kvbus.errors import BadRequest, ClientError, Overloaded, TooLarge, UnknownK
 from kvbus.ports.mode import Limits
 from kvbus.wire import request_fields
 from kvbus.wire.cbor import LARGE_BYTES, CborError, decode_large_map, decode_map
-from kvbus.wire.plain_direct_gets import Route, plain_direct_get
+from kvbus.wire.plain_direct_gets import Route, plain_direct_get, read_quorum
 from kvbus.wire.plain_requests import plain_request
 from kvbus.wire.request_options import ServedKeyspace, check_names, options_of
 from kvbus.wire.request_summary import KEYSPACE_KINDS, summarize
@@ -263,7 +263,7 @@ class RequestParser:
         key = request_fields.key(fields.get("key"), self._limits)
         if (epoch := request_fields.uint(fields, "epoch", 0, request_fields.MAX_ID - 1)) is None:
             raise BadRequest("direct_get needs epoch; send the epoch of the reply to topology")
-        route = name, epoch, *request_fields.quorum(fields.get("nodes"))
+        route = name, epoch, *read_quorum(fields.get("nodes"))
         is_counted = request_fields.flag(fields, "counted")
         previous_us = request_fields.uint(fields, "previous_us", 0, MAX_DEADLINE_MS * 1000)
         return self._add_direct_get(origin, request_id, key, route, previous_us, is_counted)

@@ -12,18 +12,19 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 from kvbus.core.operations import DIRECT_GET
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest
-from kvbus.wire import request_fields
 from kvbus.wire.cbor import BYTES, NUMBER, CborError, decode_map, dumps, head
 from kvbus.wire.plain_patterns import BYTES_HEAD, KEY, SHORT_NUMBER, SHORT_TEXT
 from kvbus.wire.plain_replies import last_token
 from kvbus.wire.plain_requests import fields_before_key
 
 _MAP_OF_FOUR, _MAP_OF_SIX = 0xA4, 0xA6
+_MAX_QUORUM, _MAX_NODE_INDEX = 255, 65_535
+_INVALID_QUORUM = f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes"
 _MAX_PREVIOUS_US = MAX_DEADLINE_MS * 1000
 _EPOCH_AND_NODES = rb"\x65epoch(?:[\x00-\x17]|\x18.|\x19..|\x1a....)\x65nodes[\x81-\x97](?:[\x00-\x17]|\x18.){1,23}"
 _match_request = re.compile(
@@ -77,9 +78,25 @@ def plain_direct_get(body: bytes) -> tuple[int, bytes, Route, int | None] | None
 def _route(keyspace: bytes, epoch_and_nodes: bytes) -> Route | None:
     try:
         fields: dict[str, Any] = decode_map(b"\xa3\x62ks%b%b" % (keyspace, epoch_and_nodes))
-        return fields["ks"], fields["epoch"], *request_fields.quorum(fields["nodes"])
+        return fields["ks"], fields["epoch"], *read_quorum(fields["nodes"])
     except (CborError, BadRequest):
         return None
+
+
+def read_quorum(raw: object) -> tuple[int, int]:
+    """Return the first of a direct get's ``nodes``, and all of them as a bit mask."""
+    nodes = cast("list[int]", raw) if type(raw) is list else []
+    if {*map(type, nodes)} != {int}:
+        raise BadRequest(_INVALID_QUORUM)
+    return _quorum(*nodes)
+
+
+@lru_cache(maxsize=1024)
+def _quorum(*nodes: int) -> tuple[int, int]:
+    mask = sum(1 << node for node in set(nodes[:_MAX_QUORUM]) if 0 <= node <= _MAX_NODE_INDEX)
+    if mask.bit_count() < len(nodes):
+        raise BadRequest(_INVALID_QUORUM)
+    return nodes[0], mask
 
 
 def encode_direct_reply(number: int, fields: Mapping[str, Any]) -> bytes | None:

@@ -9,7 +9,6 @@ Source: PROTOCOL.md, "Request fields" and "Limits and safety".
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import cast
 
 from kvbus.core.keyspace import raise_limit_advice
@@ -20,8 +19,6 @@ from kvbus.errors import BadRequest, TooLarge
 from kvbus.ports.mode import Limits
 from kvbus.wire.typed_fields import from_collection, read_edit, without_deferred
 
-_MAX_QUORUM, _MAX_NODE_INDEX = 255, 65_535
-_INVALID_QUORUM = f"nodes must be an array of 1 to {_MAX_QUORUM} different positions in the topology's nodes"
 MAX_ID = 1 << 53
 MAX_ID_BYTES = 16
 MAX_REVISION = (1 << 64) - 1
@@ -286,22 +283,6 @@ def uint(fields: Mapping[str, object], name: str, low: int, high: int) -> int | 
     if number is None or not low <= number <= high:
         raise BadRequest(f"{name} must be an integer from {low} to {high}")
     return number
-
-
-def quorum(raw: object) -> tuple[int, int]:
-    """Return the first of a direct get's ``nodes``, and all of them as a bit mask."""
-    nodes = cast("list[int]", raw) if type(raw) is list else []
-    if {*map(type, nodes)} != {int}:
-        raise BadRequest(_INVALID_QUORUM)
-    return _quorum(*nodes)
-
-
-@lru_cache(maxsize=1024)
-def _quorum(*nodes: int) -> tuple[int, int]:
-    mask = sum(1 << node for node in set(nodes[:_MAX_QUORUM]) if 0 <= node <= _MAX_NODE_INDEX)
-    if mask.bit_count() < len(nodes):
-        raise BadRequest(_INVALID_QUORUM)
-    return nodes[0], mask
 
 
 def flag(fields: Mapping[str, object], name: str) -> bool:
