@@ -447,7 +447,9 @@ def test_append_after_an_entry_that_contradicts_a_committed_one_is_noticed():
         follower.hear(2, AppendEntries(2, 2, 2, (), (), 0))
 
 
-def test_partial_snapshot_is_no_evidence_of_a_divergence():
+def test_replica_with_a_partial_snapshot_is_no_voter_and_finds_no_divergence():
     log = Replica().group.log
+    assert log.is_voter
     log.begin_snapshot(5, 3)
+    assert not log.is_voter
     assert not log.maybe_append(5, 2, (), (), 0)

@@ -1,16 +1,22 @@
 """Rules of the commit log and its recovery that matter only if two rare events meet."""
 
+from contextlib import nullcontext
 from dataclasses import replace
-from errno import EIO
+from errno import EIO, ENOSPC
 from functools import partial
 from itertools import count
 from random import Random
 
 import pytest
 
-from kvbus.errors import ReadOnly
+from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.disk_file import MemoryFile
+from kvbus_storage.log.commit_log import CommitLog
+from kvbus_storage.log.format import Kind
+from kvbus_storage.log.recovery import recover_log
+from kvbus_storage.lsm.manifest import read_manifest, write_manifest
+from kvbus_storage.lsm.manifest_format import VersionEdit, marker_name
 from tests.unit.storage.lsm_workload import TINY, opened, settle, state_of
 
 OPTIONS = replace(TINY, segment_bytes=1 << 20)
@@ -84,3 +90,59 @@ def test_failure_to_seal_the_log_is_reported(monkeypatch):
     monkeypatch.setattr(MemoryFile, "append", fail)
     with pytest.raises(OSError, match="Input/output"):
         engine.close()
+
+
+def fail_for_lack_of_space(*arguments, **options):
+    raise OSError(ENOSPC, "No space left on device")
+
+
+def new_log():
+    disk = MemoryDisk()
+    return CommitLog(disk, OPTIONS, recover_log(disk, 1, print), clock=float, on_sync=None)
+
+
+def test_background_commit_is_rolled_back_if_no_segment_can_be_created(monkeypatch):
+    log, undone = new_log(), []
+    log.add(Kind.RECORD, b"payload", lambda: undone.append(True))
+    monkeypatch.setattr("kvbus_storage.log.commit_log.create_segment", fail_for_lack_of_space)
+    log.begin_commit()
+    assert (undone, log.applied_lsn, log.rollback is not None) == ([True], 0, True)
+    with pytest.raises(ReadOnly):
+        log.check_writable()
+
+
+def test_no_record_is_appended_behind_the_remains_of_a_failed_append(monkeypatch):
+    engine, _ = opened(MemoryDisk(), OPTIONS)
+    write(engine, key=b"value")
+    with monkeypatch.context() as full_disk:
+        for method in ("append", "cut_back"):
+            full_disk.setattr(MemoryFile, method, fail_for_lack_of_space)
+        with pytest.raises(ReadOnly):
+            write(engine, refused=b"value")
+    with pytest.raises(ReadOnly):
+        engine.force_drop_range(b"a", b"z")
+    assert state_of(engine) == {b"key": b"value"}
+
+
+@pytest.mark.parametrize("requires_seal", [False, True])
+def test_full_disk_omits_the_seal_only_if_it_is_not_required(requires_seal, monkeypatch):
+    """A rewritten log needs its seal, because a corrupt last record would otherwise be taken for a torn write."""
+    log = new_log()
+    log.append([(Kind.RECORD, b"payload", None)])
+    monkeypatch.setattr(MemoryFile, "append", fail_for_lack_of_space)
+    with pytest.raises(OSError, match="No space") if requires_seal else nullcontext():
+        log.seal(requires_seal=requires_seal)
+    assert log.has_records is requires_seal
+
+
+@pytest.mark.parametrize("has_marker", [False, True])
+def test_lost_edit_is_taken_for_a_torn_write_only_if_it_was_never_marked_as_durable(has_marker):
+    disk = MemoryDisk()
+    manifest = write_manifest(disk, 2, VersionEdit(base=1, flushed_lsn=0))
+    first_edit_ends_at = manifest.size_bytes
+    manifest.append(VersionEdit(base=2, flushed_lsn=1))
+    if has_marker:
+        disk.create(marker_name(2, manifest.size_bytes)).close()
+    manifest.truncate(first_edit_ends_at)
+    with pytest.raises(CorruptionError, match="was durable") if has_marker else nullcontext():
+        assert read_manifest(disk) == (2, [VersionEdit(base=1, flushed_lsn=0)])
