@@ -131,3 +131,13 @@ def test_reelected_leader_does_not_see_its_entries_that_were_overwritten():
 def test_entry_of_a_later_format_is_never_applied():
     with pytest.raises(ValueError, match="version 5"):
         entries.decode(b"\5" + entries.deletion([b"a"], NOW_MS)[1:])
+
+
+@pytest.mark.parametrize("writes", [{}, {b"missing": Write(None)}], ids=["read", "read and deleted"])
+def test_transaction_deletes_no_key_that_it_has_found_missing(writes):
+    """A watch would report the deletion of a key that has never existed."""
+    leader = Leader()
+    leader.propose(txn({b"other": Write(b"1"), **writes}, reads=[b"missing"]))
+    log = leader.replica.group.log
+    applied = entries.apply(log.entries(1, log.last_index), 1, lambda keys: [None] * len(keys))
+    assert list(applied.records) == [HEAD + b"other"]

@@ -12,6 +12,7 @@ import pytest
 from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.disk_file import MemoryFile
+from kvbus_storage import open_engine
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import Kind
 from kvbus_storage.log.recovery import recover_log
@@ -54,6 +55,43 @@ def test_recovered_write_of_a_killed_process_survives_a_later_power_failure():
         recovered = state_of(engine)
         assert all(recovered.items() <= state.items() for state in states_after_a_power_failure(disk))
     assert steps > 2
+
+
+@pytest.mark.parametrize("rewrites", [False, True])
+def test_memory_engine_survives_a_kill_and_then_a_power_failure_during_its_next_start(rewrites):
+    """A killed process may have left a segment or the base of a rewritten log whose name is not durable."""
+    full = MemoryDisk()
+    engine = open_engine(full, OPTIONS)
+    for _ in range(5):
+        write(engine, key=bytes(1000))
+
+    def start(disk, options):
+        write(open_engine(disk, options), key=bytes(1000))
+
+    for first_steps in count(1):
+        killed = full.kill()
+        if not killed.break_off(first_steps, partial(start, killed, TINY if rewrites else OPTIONS)):
+            break
+        for steps in count(1):
+            disk = killed.kill()
+            if not disk.break_off(steps, partial(start, disk, OPTIONS)):
+                break
+            for seed in range(4):
+                assert state_of(open_engine(disk.crash(Random(seed)), OPTIONS)) == {b"key": bytes(1000)}
+    assert first_steps > 3
+
+
+def test_flush_of_a_replayed_memtable_keeps_the_writes_that_followed_a_range_deletion():
+    disk, options = MemoryDisk(), replace(OPTIONS, segment_bytes=4 << 20)
+    engine, _ = opened(disk, options)
+    engine.drop_range(b"a", b"c")
+    write(engine, b=b"new", large=bytes(options.memory_bytes))
+    engine, _ = opened(disk := disk.kill(), options)
+    write(engine, c=b"begins a segment")
+    engine, worker = opened(disk := disk.kill(), options)
+    settle(engine, worker)
+    assert engine.stats()["flushes"] == 1
+    assert opened(disk.kill(), options)[0].get(b"b") == b"new"
 
 
 @pytest.mark.parametrize("sync", ["interval", "none"])
