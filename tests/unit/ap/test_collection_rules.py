@@ -164,6 +164,19 @@ def test_first_round_waits_until_the_initiators_tombstone_is_durable(ending, mon
     assert bool(cluster.times_asked(cluster.third)) is (ending == "is synced")
 
 
+def test_first_round_proposes_no_record_that_was_rolled_back_after_the_search_had_read_it(monkeypatch):
+    cluster = Cluster()
+    mode = cluster.nodes[cluster.first].modes["ap"]
+
+    def search_and_roll_back(tick):
+        mode._replica.rollbacks += 1
+        yield {cluster.key: fingerprint(cluster.key, cluster.tombstone)}
+
+    monkeypatch.setattr(mode._tombstone_collector, "_proposal", search_and_roll_back)
+    cluster.collect(JOB_SECONDS)
+    assert not [frame for sender, _, frame, _ in cluster.sent if sender == cluster.first and KEY in frame]
+
+
 def test_rounds_are_a_pause_apart():
     cluster = Cluster()
     cluster.collect(90)

@@ -44,6 +44,7 @@ class Node:
         losses = Losses(groups={0: loss}, epoch=loss.epoch, **losses) if loss else Losses(**losses)
         self.topology.update(replace(self.topology.state, epoch=epoch, losses=losses))
         self.links, self.unmet, self.is_adopting, self._remains = SimpleNamespace(diverged_peers=0), 0, False, remains
+        self.is_supported = True
         keyspaces = {"default": Keyspace(name="default", mode=mode)}
         context = SimpleNamespace(
             me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=restore == "copy"
@@ -56,7 +57,7 @@ class Node:
         has_replacements = is_emptied or restore == "copy"
         directory = Directory("d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements)
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
-        self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory, lambda: True)
+        self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory, lambda: self.is_supported)
 
     def remains(self):
         return {0: self._remains} if self._remains else {}
@@ -287,3 +288,13 @@ def test_adoption_that_is_complete_gives_no_further_consent():
     for peer in (1, 2):
         node.hear(peer, INTACT)
     assert node.monitor.adopt(lambda document: document, node.topology.state) is node.topology.state
+
+
+@pytest.mark.parametrize("change", ["force_remove", "remove_safely", "adopt"])
+def test_no_loss_enters_a_document_that_a_member_could_not_read(change):
+    node = Node(None, mode="ap", is_emptied=True, size=5)
+    node.is_supported = False
+    before = replace(node.topology.state, replicas=3, owners=((0, 1, 2),), goal=((0, 1, 2),))
+    after = force_remove_members(before, "n2,n3")
+    assert getattr(node.monitor, change)(lambda document: after, before) is after
+    assert not node.monitor.poll(0.0)

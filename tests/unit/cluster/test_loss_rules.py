@@ -139,6 +139,12 @@ def test_data_that_emptied_owners_have_written_is_not_taken_for_the_original():
     assert outcome([VOLUME] * 3, recorded(LOST, ["a", "b", "v2"])) is None
 
 
+def test_replica_that_an_emptied_directory_has_rebuilt_has_the_original_data():
+    group = evidence([EMPTIED, EMPTIED, INTACT])
+    reports = {node: report._replace(has_lost=True, is_emptied=True) for node, report in group.reports.items()}
+    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is INCOMPLETE
+
+
 def test_decision_is_made_once_for_each_set_of_directories():
     assert outcome([EMPTIED, EMPTIED], recorded(ACCEPTED, ["v0", "v1"])) is None
     assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "v1"], term=3)) is None
@@ -308,6 +314,11 @@ def test_record_of_one_partition_does_not_cover_another_one_of_the_same_director
     assert not is_accounted_for(before, 0, 0, reports, diverged=0)
     assert with_emptied_partitions(before, reports).weakened == {0, 1}
     assert with_consent(before, [0], []).losses.weakened_by == losses.weakened_by
+
+
+def test_lost_partition_is_recorded_once():
+    losses = lost_partition("v0", "v1")
+    assert with_emptied_partitions(document(losses), directories("emptied", "emptied")) == losses
 
 
 def test_known_loss_counts_even_if_the_directory_has_not_met_all_members():

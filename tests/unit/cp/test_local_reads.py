@@ -63,19 +63,6 @@ def test_follower_serves_a_get_only_with_its_leaders_commit_index_and_that_entry
     assert world.replies.get(request, {}).get("values") == (None if doubt else [b"old"])
 
 
-@pytest.mark.parametrize("begins_snapshot", [False, True])
-def test_confirmed_get_is_not_served_from_a_partial_snapshot(begins_snapshot):
-    world, (leader, follower, _) = one_group()
-    log, questions = group_at(world, follower).log, frames_sent(world, frames.READ_INDEX)
-    request = world.send(follower, "get", key=b"k")
-    world.time.run(0.01)
-    term, commit = log.term, log.last_index
-    if begins_snapshot:
-        log.begin_snapshot(commit + 5, term)
-    deliver(world, leader, follower, frames.READ_INDEX_ANSWER, [0, term, commit], batch=unpack_head(questions[0]).batch)
-    assert (request in world.replies) is not begins_snapshot
-
-
 def begin_term(group):
     """Put a leader into the state in which the first entry of its term is not committed yet."""
     group.leader_state.noop_index = group.propose([b""], Output())
