@@ -39,7 +39,7 @@ class Refusal(NamedTuple):
 
     Attributes:
         fences: The sender must not serve clients unless another member accepts it.
-        fences_receiver: The same applies to this node, because either node may have the wrong configuration.
+        fences_receiver: The same applies to this node, because its configuration or its data may be the wrong one.
         has_left: The sender was force-removed, decommissioned or replaced, even if it does not know this.
         is_outdated: This node lacks the topology in which the sender joined, and asks the sender for it.
         is_foreign: The two nodes belong to different clusters.
@@ -258,7 +258,9 @@ class Handshake:
         # The sender belongs to this cluster, so its memory of this node counts even if it is refused below.
         self._check_own_history(hello)
         self._check_new_directory(hello)
-        if refusal := self._refuse_while_restarting() or self._refuse_non_member(hello):
+        if refusal := (
+            self._refuse_while_restarting() or self._refuse_forgotten_growth(hello) or self._refuse_non_member(hello)
+        ):
             return refusal
         self._claimed_features[hello.name] = hello.features
         if refusal := self._refuse_incompatible_member(hello) or self._refuse_used_incarnation(hello):
@@ -354,6 +356,21 @@ class Handshake:
             return None
         purpose = "with higher version numbers" if self.min_incarnation else "in order to join the cluster"
         return Refusal(f"{self._local_hello.name} is restarting {purpose}")
+
+    def _refuse_forgotten_growth(self, hello: Hello) -> Refusal | None:
+        """Stop serving if this node's topology has never had another member, although the sender has met this node.
+
+        The data directory then predates the first join. The node would otherwise serve as a separate cluster of one.
+        """
+        local = self._local_hello
+        if len(self._members) > 1 or hello.knows != local.node_id or not self._is_ahead(hello):
+            return None
+        return Refusal(
+            f"the data directory of {local.name} is from before {hello.name} joined; move it aside, and start "
+            f"{local.name} empty and with [cluster] join",
+            is_outdated=True,
+            fences_receiver=True,
+        )
 
     def _refuse_non_member(self, hello: Hello) -> Refusal | None:
         """Refuse a node that is not yet, never was, or is no longer another member in this node's topology."""

@@ -212,3 +212,20 @@ def test_a_majority_of_the_voters_rejoins_with_empty_directories(nodes, emptied)
     world.timeline.run(120, until=is_registered)
     assert is_registered()
     assert all("first" in each.node.keyspaces for each in processes.values())
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_snapshot_of_the_only_member_does_not_serve_beside_a_member_that_joined_later(is_copy):
+    world = settled_world(1, seed=1, keyspaces=SPACES, partitions=2, grows=True)
+    image = world.take_image("n1")
+    world.join("n2")
+    world.timeline.run(3)
+    end_moves(world)
+    if is_copy:
+        image.restamp()
+    world.roll_back("n1", image)
+    world.timeline.run(10)
+    assert not world.processes["n1"].node.is_ready()
+    code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
+    assert code == "shutting_down"
+    assert "start n1 empty and with [cluster] join" in message

@@ -166,6 +166,20 @@ def test_only_another_current_member_is_accepted(own, hello, expected):
 
 
 @pytest.mark.parametrize(
+    ("names", "hello", "expected"),
+    [
+        (["n1"], {"epoch": 2}, Refusal("from before n2 joined", is_outdated=True, fences_receiver=True)),
+        (["n1"], {"epoch": 2, "knows": ""}, OUTDATED),
+        (["n1"], {"epoch": 1}, NO_MEMBER),
+        (["n1", "n3"], {"epoch": 2}, OUTDATED),
+    ],
+)
+def test_only_member_stops_serving_if_it_has_forgotten_a_join(names, hello, expected):
+    members = topology(*names)
+    assert_outcome(Handshake(LOCAL, members.index, {}, joined=True, topology=members), hello, expected)
+
+
+@pytest.mark.parametrize(
     ("own", "hello", "fences_sender", "fences_receiver"),
     [
         ({}, {"knows": ""}, True, True),
