@@ -69,6 +69,7 @@ AREAS = {
         tests=(
             *_in("unit/node", "test_adoption test_data_directory test_identity test_identity_fields test_node"),
             "unit/core/test_authorization.py",
+            "unit/runtime/test_topology_offer.py",
             *_in("unit/wire", "test_handshake test_handshake_rules"),
             *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
         ),
