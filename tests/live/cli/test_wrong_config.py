@@ -140,7 +140,8 @@ def test_cluster_up_names_the_taken_port_and_leaves_nothing_behind(tmp_path: Pat
 @pytest.mark.long
 def test_failed_cluster_up_restores_the_previous_settings(tmp_path: Path) -> None:
     folder, other = tmp_path / "c", tmp_path / "other.toml"
-    other.write_text("[cluster]\npartitions = 8\n")
+    # Only the node can notice that its data directory belongs to another engine.
+    other.write_text("[storage]\nengine = 'memory'\n")
     place = ("--dir", str(folder))
     base = free_base_port(1)
     try:
@@ -148,7 +149,7 @@ def test_failed_cluster_up_restores_the_previous_settings(tmp_path: Path) -> Non
         assert not run_kvbus("cluster", "down", *place).returncode
         before = (folder / "n1" / "config.toml").read_text()
         message = complaint("cluster", "up", *place, "--config", str(other), "--base-port", str(free_base_port(1)))
-        assert "partitions" in message
+        assert "engine" in message
         assert message.endswith(f"start them individually with: kvbus cluster start NAME --dir {folder}")
         assert (folder / "n1" / "config.toml").read_text() == before
         assert not run_kvbus("cluster", "up", *place).returncode
