@@ -560,8 +560,10 @@ class Group:
         is_considered = message.is_leader_transfer or ((is_challenge or not is_in_lease) and not is_shunned)
         is_granted = is_considered and log.grant_vote(peer, message)
         if is_challenge and is_granted:
-            # Two challengers would split the vote.
-            self._votes, self._challenge_at = VoteTally(self._member_count), now + self._election_timeout / 2
+            # Two challengers would split the vote. If their requests have crossed, only one may yield, or neither wins.
+            self._challenge_at = now + self._election_timeout / 2
+            if peer < self.me:
+                self._votes = VoteTally(self._member_count)
         if is_granted and message.is_pre_vote and self.role is Role.PRE_CANDIDATE and peer < self.me:
             # So would two pre-candidates, and repeatedly if one of them runs only at intervals.
             self._abandon_election()

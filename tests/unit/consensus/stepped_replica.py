@@ -19,9 +19,9 @@ Sent = list[tuple[int, Message]]
 
 
 class Replica:
-    """Node 0 of ``size`` nodes. A step returns the messages that may be sent now. Others wait for :meth:`commit`."""
+    """Node ``me`` of ``size``. A step returns the messages that may be sent now. Others wait for :meth:`commit`."""
 
-    def __init__(self, size: int = 3, disk: MemoryDisk | None = None, log: tuple[int, ...] = ()) -> None:
+    def __init__(self, size: int = 3, disk: MemoryDisk | None = None, log: tuple[int, ...] = (), me: int = 0) -> None:
         self.disk, self.now = disk or MemoryDisk(), 100.0
         self.engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=lambda: self.now)
         if disk is None:
@@ -33,7 +33,7 @@ class Replica:
         self.delays, self.ranks = {}, {}
         self.group = Group(
             GROUP,
-            members[0],
+            members[me],
             members,
             self.engine.raft_log,
             self.now,

@@ -10,8 +10,8 @@ LEADER, OTHER = 1, 2
 CHALLENGE = RequestVote(2, 1, 1, is_pre_vote=True)
 
 
-def follower(ranks):
-    replica = Replica(log=(1,))
+def follower(ranks, me=0):
+    replica = Replica(log=(1,), me=me)
     replica.hear(LEADER, Heartbeat(1, 1, 0, 0, 0))
     replica.commit()
     replica.ranks |= ranks
@@ -31,12 +31,30 @@ def test_challenge_is_granted_only_if_a_majority_ranks_above_the_leader(ranks, a
     assert grants(follower(ranks), OTHER, CHALLENGE) == agrees
 
 
-def test_challenger_that_grants_another_challenge_gives_up_its_own():
+@pytest.mark.parametrize(("me", "other", "role"), [(0, OTHER, Role.CANDIDATE), (OTHER, 0, Role.FOLLOWER)])
+def test_only_the_first_of_two_challengers_campaigns_if_their_requests_cross(me, other, role):
+    replica = follower({}, me)
+    replica.wait(0.0)
+    replica.ranks[LEADER] = 1
+    assert (other, CHALLENGE) in replica.wait(0.3)
+    assert grants(replica, other, CHALLENGE)
+    replica.hear(other, VoteResponse(2, True, True))
+    assert replica.group.role is role
+
+
+def test_follower_that_grants_a_challenge_postpones_its_own():
     replica = follower({LEADER: 1})
-    replica.wait(0.1)
     assert grants(replica, OTHER, CHALLENGE)
-    replica.hear(OTHER, VoteResponse(2, True, True))
-    assert replica.group.role is Role.FOLLOWER
+    assert not replica.wait(0.3)
+    assert (OTHER, CHALLENGE) in replica.wait(0.5)
+
+
+def test_challenger_does_not_yield_to_one_with_a_shorter_log():
+    replica = follower({LEADER: 1}, me=OTHER)
+    assert (0, CHALLENGE) in replica.wait(0.3)
+    assert not grants(replica, 0, RequestVote(2, 0, 0, is_pre_vote=True))
+    replica.hear(0, VoteResponse(2, True, True))
+    assert replica.group.role is Role.CANDIDATE
 
 
 def test_follower_with_a_longer_log_campaigns_in_place_of_the_challenger():
