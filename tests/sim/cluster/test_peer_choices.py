@@ -8,8 +8,10 @@ from functools import cache
 import pytest
 
 from kvbus.config.data_centres import Sites
+from kvbus.consensus.messages import Output
 from kvbus.core.health.signals import Impairment
 from kvbus.core.keyspace import Keyspace
+from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus_modes.ap import frames as ap
 from kvbus_modes.cp import frames as cp
 from tests.sim.worlds import settled_world
@@ -188,6 +190,37 @@ def test_replica_with_bad_links_leaves_a_forwarded_write_to_another_one_if_possi
     assert sum(map(len, writes)) == (0 if count == 1 else 4)
 
 
+@pytest.mark.parametrize(("lost_links", "declines"), [(1, False), (2, True)])
+def test_replica_leaves_a_forwarded_write_to_another_one_while_it_reaches_no_majority(lost_links, declines):
+    world = cluster(4, "ap")
+    name, *others = world.owners("default", KEY)
+    me = world.processes[name].index
+    for other in others[:lost_links]:
+        world.network.cut([(me, world.processes[other].index), (world.processes[other].index, me)])
+    world.timeline.run(4)
+    forwards, writes = record_receivers(world, outsider(world), ap.FORWARD), record_receivers(world, name, ap.WRITE)
+    put_through_outsider(world)
+    assert me in flat(forwards)
+    assert (len(flat(forwards)) > 4, not writes) == (declines, declines)
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_retried_request_is_relayed_once_if_its_sender_avoids_the_leader_and_one_follower_knows_none(position):
+    world = cluster(4, "cp")
+    put_through_outsider(world)
+    sender, leading = outsider(world), leader(world)
+    followers = [name for name in world.owners("default", KEY) if name != world.name_of(leading)]
+    impairing(Impairment.PROBATION, 1 << leading)(world.processes[sender].node)
+    # This follower has just timed out. It names no leader, but does not yet report its group as leaderless.
+    cut_off = world.processes[followers[position]]
+    world.network.cut([(leading, cut_off.index), (cut_off.index, leading)])
+    raft_groups_of(cut_off)[0].stop(cut_off.clock.monotonic(), Output())
+    forwards = {name: record_receivers(world, name, cp.FORWARD) for name in (sender, *followers)}
+    world.client(sender).put(KEY, b"v")
+    assert len(flat(forwards[sender])) in (1, 2)
+    assert flat(forwards[followers[1 - position]]) == [leading]
+
+
 @pytest.mark.parametrize("position", [0, 1])
 def test_follower_relays_no_request_over_a_bad_link_to_its_leader(position):
     world = cluster(4, "cp")
@@ -199,3 +232,18 @@ def test_follower_relays_no_request_over_a_bad_link_to_its_leader(position):
     put_through_outsider(world)
     assert not relayed[position]
     assert relayed[1 - position]
+
+
+def test_leader_whose_link_flaps_hands_its_group_to_an_owner_that_only_remembers_an_earlier_outage():
+    world = cluster(3, "cp", run_seconds=3)
+    first = leader(world)
+    flapping, steady = (each for each in world.processes.values() if each.index != first)
+    impairing(Impairment.PROBATION, 1 << flapping.index)(steady.node)
+    ways, leaders = [(first, flapping.index), (flapping.index, first)], []
+    for _ in range(4):
+        world.network.cut(ways)
+        world.timeline.run(3)
+        world.network.mend(ways)
+        world.timeline.run(5)
+        leaders.append(leader(world))
+    assert leaders[2:] == [steady.index] * 2

@@ -25,6 +25,8 @@ CASES = {
     "a link of the leader is bad": (BAD, (PROBATION, BAD), (0, GOOD), BRIDGES),
     "the bad link leads to a crashed member": (BAD, (PROBATION, BAD), (0, Reach.CRASHED_PEER), BRIDGES),
     "another owner knows of a crash": (GOOD, (0, GOOD), (0, Reach.CRASHED_PEER), STAYS),
+    "the preferred owner has a bad link too": (BAD, (0, BAD), (PROBATION, BAD), STAYS),
+    "only the preferred owner has no bad link": (BAD, (0, GOOD), (0, BAD), Choice(0, avoids_link=True)),
     "a member does not notice its own pauses": (BAD, (PROBATION, GOOD), (0, BAD), STAYS),
 }
 
@@ -39,6 +41,12 @@ def test_wanted_leader(reach, first, last, expected):
 def test_healthy_owner_in_the_leaders_data_centre_is_preferred(rank, expected):
     owners = [Owner(0), Owner(1), Owner(2, rank, is_in_leader_dc=True)]
     assert wanted_leader(1, GOOD, owners, has_bad_voter=False) == Choice(expected)
+
+
+@pytest.mark.parametrize(("is_in_leader_dc", "expected"), [(False, RETURNS), (True, STAYS)])
+def test_owner_with_a_bad_link_gets_a_group_only_to_bring_it_into_the_leaders_data_centre(is_in_leader_dc, expected):
+    owners = [Owner(0, 0, BAD, is_in_leader_dc=True), Owner(1, is_in_leader_dc=is_in_leader_dc), Owner(2, SLOW, BAD)]
+    assert wanted_leader(1, BAD, owners, has_bad_voter=True) == expected
 
 
 def test_bad_link_outside_the_group_does_not_move_its_leader():

@@ -52,7 +52,7 @@ class LeaderTransfer:
         self._peer_supports = context.peer_supports
         self._reviewed_at = -inf
         # For each group that should have another leader: the term, the wanted leader, and since when it is wanted.
-        self._wanted: dict[int, tuple[int, NodeIndex, float]] = {}
+        self._wanted: dict[int, tuple[int, Choice, float]] = {}
         # For each group, the term and time of the last leader transfer caused by a problem of this node.
         self._transferred_away: dict[int, tuple[int, float]] = {}
         # The time of the last transfer to a preferred leader, by group and target.
@@ -94,16 +94,21 @@ class LeaderTransfer:
         if self.is_witness:
             self.transfer_all(now, output)
         elif self._is_review_due(now):
-            self._reviewed_at = now
+            seconds, self._reviewed_at = now - self._reviewed_at, now
             previous, self._wanted = self._wanted, {}
             for group_id, group in self._groups.items():
-                if group.leader_state is not None and (choice := self._choose(group_id, now)).node != self._me:
-                    term, node, since = previous.get(group_id, (0, self._me, now))
-                    if (term, node) != (group.log.term, choice.node) or (
+                if group.leader_state is None:
+                    continue
+                term, earlier, since = previous.get(group_id, (0, Choice(self._me), now))
+                if (choice := self._choose(group_id, now)).node != self._me:
+                    if (term, earlier.node) != (group.log.term, choice.node) or (
                         now >= since + _STABLE_SECONDS and self._hand_over(group, choice, now, output)
                     ):
                         since = now
-                    self._wanted[group_id] = group.log.term, choice.node, since
+                    self._wanted[group_id] = group.log.term, choice, since
+                elif earlier.avoids_link and self._links.badly_linked():
+                    # Each outage of a flapping link may be too short for a transfer, so the outages add up.
+                    self._wanted[group_id] = term, earlier, since + seconds
 
     def _is_review_due(self, now: float) -> bool:
         is_urgent = self._wanted or reach_flags(self._topology, self._links) != REACHES_ALL

@@ -66,4 +66,9 @@ def wanted_leader(me: NodeIndex, reach: Reach, owners: Sequence[Owner], *, has_b
     eligible = [each for each in owners if each.reach is not Reach.BROKEN_LINK or reach is Reach.BROKEN_LINK]
     in_leader_dc = [each for each in eligible if each.is_in_leader_dc and not each.rank]
     preferred = next(iter(in_leader_dc or eligible), None)
-    return Choice(me if preferred is None or preferred.rank else preferred.node)
+    if preferred is None or preferred.rank:
+        return Choice(me)
+    # An owner with a bad link may have handed the group over because that link flaps. Only ``leader_dc`` is worth the
+    # risk of returning it.
+    is_misplaced = preferred.is_in_leader_dc and all(each.node != me for each in in_leader_dc)
+    return Choice(me if preferred.reach is Reach.BAD_LINK and not is_misplaced else preferred.node)
