@@ -59,6 +59,7 @@ class _Peer:
     pause_seconds: float = 0.0
     paused_at: float = 0.0
     probed_at: float = -inf
+    is_overdue: bool = False
     late_checks: int = 0
     unanswered_checks: int = 0
     slow_until: float = -inf
@@ -119,12 +120,14 @@ class HangDetector:
         """Send the probes that are due, and return the peers that have just timed out."""
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
-        due_before, responding = now - len(self._peers) / _PROBES_PER_SECOND, links.readable(now)
+        due_before = now - len(self._peers) / _PROBES_PER_SECOND
         self.failing = self.late = 0
         # A lag is measured against the other peers, so their round trips must be current too.
         is_any_lagging = any(map(self._round_trips.lags, self._peers))
         for peer, state in self._peers.items():
-            is_unanswered = self._unanswered.get(peer, inf) <= previous
+            # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
+            is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= previous
+            is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= previous
             is_late = is_unanswered or self._round_trips.lags(peer)
             state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
             state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
@@ -137,7 +140,11 @@ class HangDetector:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= is_unanswered << peer
             is_needed = state.probed_at < due_before and (is_any_lagging or state.probed_at < links.requested_at(peer))
-            is_due = state.late_checks or is_needed or links.heard_at(peer) <= due_before or not responding >> peer & 1
+            # The first probe of an overdue peer is often sent just before its pause ends, and then returns promptly. If
+            # the pauses recur, the probe of the next check meets the start of one.
+            was_overdue, state.is_overdue = state.is_overdue, links.is_overdue(peer, now)
+            is_doubted = state.late_checks or state.is_overdue or was_overdue
+            is_due = is_doubted or is_needed or links.heard_at(peer) <= due_before
             if links.heard_at(peer) > previous:
                 if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                     state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now

@@ -29,6 +29,10 @@ _SAMPLES = 128
 _REFRESH_SAMPLES = 32
 _READ_SECONDS = 0.05
 """The time in which a node reads the frames that have arrived while it was blocked."""
+_OVERDUE_SECONDS = 0.35
+"""A peer from which frames are expected is overdue after this time, which exceeds the interval of idle heartbeats."""
+_HEARTBEAT_MEMORY_SECONDS = 1.0
+"""Further heartbeats are expected for this long after the latest one. They end if a group's leader changes."""
 
 
 class PeerLink:
@@ -36,6 +40,7 @@ class PeerLink:
 
     __slots__ = (
         "heard_at",
+        "heartbeat_at",
         "hedge_after",
         "is_up",
         "median_seconds",
@@ -49,7 +54,7 @@ class PeerLink:
 
     def __init__(self, hedge_first_seconds: float) -> None:
         self.is_up = False
-        self.heard_at = self.requested_at = -inf
+        self.heard_at = self.heartbeat_at = self.requested_at = -inf
         self.outstanding = 0
         # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
         self.silent_at = inf
@@ -230,6 +235,16 @@ class PeerHealth:
     def heard_at(self, peer: NodeIndex) -> float:
         """Return when the latest frame arrived from ``peer``."""
         return self._links[peer].heard_at
+
+    def record_heartbeat(self, peer: NodeIndex, now: float) -> None:
+        """Record that ``peer`` has sent or answered a Raft heartbeat, so that further frames are expected from it."""
+        self._links[peer].heartbeat_at = now
+
+    def is_overdue(self, peer: NodeIndex, now: float) -> bool:
+        """Return whether ``peer`` has sent nothing for a while, although a response or a heartbeat is expected."""
+        link = self._links[peer]
+        is_expected = link.silent_at < inf or now < link.heartbeat_at + _HEARTBEAT_MEMORY_SECONDS
+        return is_expected and now >= link.heard_at + _OVERDUE_SECONDS
 
     def record_dependence(self, peer: NodeIndex, now: float) -> None:
         """Record that this node depends on ``peer`` as if it had sent a request, as a follower does on its leader."""

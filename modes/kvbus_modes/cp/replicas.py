@@ -406,6 +406,7 @@ class Replicas:
         group.step(peer, message, now, self.output)
 
     def _handle_heartbeats(self, peer: NodeIndex, head: Head, payload: bytes, now: float) -> None:
+        self._links.record_heartbeat(peer, now)
         if head.kind == frames.HEARTBEAT_ANSWERS:
             self.leader_transfer.peer_flags[peer] = head.flags
         messages = unpack_heartbeats(payload) if head.kind == frames.HEARTBEATS else unpack_heartbeat_responses(payload)

@@ -117,6 +117,19 @@ def test_member_that_runs_for_100_ms_of_each_second_is_avoided(mode):
     assert traffic.named() == ["n1 is slow"]
 
 
+@pytest.mark.parametrize("phase_seconds", [0.0, 0.25, 0.5, 0.75])
+def test_starved_member_is_found_slow_by_the_other_replicas_of_an_idle_raft_group(phase_seconds):
+    keyspaces = {"default": Keyspace(name="default", mode="cp", n=5)}
+    world = settled_world(5, seed=1, replicas=5, partitions=8, raft_groups=8, keyspaces=keyspaces, run_seconds=4)
+    world.timeline.run(phase_seconds)
+    for _ in range(5):
+        world.hang("n1")
+        world.timeline.run(0.9)
+        world.resume("n1")
+        world.timeline.run(0.1)
+    assert [name for name, process in world.processes.items() if not process.node.links.is_slow(0)] == ["n1"]
+
+
 def test_clients_leave_a_node_while_only_their_link_to_it_is_slow():
     traffic = Traffic("cp")
     traffic.world.network.rule(traffic.ways("n1", peers=False), BadLine(delay=0.6))
