@@ -26,6 +26,18 @@ _MIN_STEP_RECORDS = 16
 """The fixed cost of a step, as a number of records."""
 
 
+def _unknown_deaths(records: Sequence[bytes]) -> list[float]:
+    return [0.0] * len(records)
+
+
+def _unknown_writes(records: Sequence[bytes]) -> list[float]:
+    return [inf] * len(records)
+
+
+_UNKNOWN_TIMES = RecordTimes(_unknown_deaths, _unknown_writes)
+"""The times that an engine also stores for a keyspace that it has never been asked to index."""
+
+
 class _Unindexed:
     """Adapts an engine that has no index to :class:`~kvbus.ports.engine.IndexingEngine`."""
 
@@ -72,7 +84,9 @@ class TimeIndex:
         self._tables.index_times(space, self._times)
 
     def drop(self, space: int) -> None:
-        """Release the memory for a dropped keyspace."""
+        """Stop indexing a dropped keyspace, and release its memory."""
+        # After a switch of modes, another mode may keep records of its own format under this number.
+        self._tables.index_times(space, _UNKNOWN_TIMES)
         self._spans = {head: spans for head, spans in self._spans.items() if space_of_key(head) != space}
         self._earliest_ms.clear()
 

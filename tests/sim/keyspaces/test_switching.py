@@ -227,6 +227,19 @@ def test_revisions_grow_and_an_increment_counts_once_across_a_switch_to_ap_and_b
     assert ask(world, "n1", "get", key=b"counter")["rev"] > first["rev"] > 1 << 41
 
 
+def test_receipts_under_the_number_of_an_ap_generation_are_not_indexed_as_ap_records(caplog):
+    world = cluster("ap", 1, values={})
+    switch(world)
+    assert ask(world, "n1", "incr", key=b"counter", once=b"id", ttl_ms=1000)["number"] == 1
+    engine = world.processes["n1"].engine
+    engine.flush()
+    world.timeline.run(5)
+    assert "malformed record" not in caplog.text
+    assert list(engine.scan(*key_range(space_of("default", 1)))) == []
+    assert ask(world, "n1", "incr", key=b"counter", once=b"id")["number"] == 1
+    assert ask(world, "n1", "get", key=b"counter")["values"] == []
+
+
 @pytest.mark.parametrize("moves", [False, True])
 def test_ids_with_long_receipts_count_once_across_a_switch_to_ap_and_back(moves, monkeypatch):
     def count():
