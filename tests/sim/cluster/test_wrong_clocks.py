@@ -52,6 +52,17 @@ def count(world, name, keyspace, keys=KEYS):
     return sum(map(bool, reply["values"]))
 
 
+def send_with_ids(world):
+    """Send increments and transactions with fixed ids to n1, and return the results of those that succeed."""
+    replies = {}
+    for key in KEYS[:12]:
+        replies[key, "incr"] = ask(world, "n1", "incr", ks="cp", key=key + b"i", once=b"id", deadline_ms=100)
+        replies[key, "txn"] = ask(world, "n1", "txn", ks="cp", put=[[key + b"t", b"v"]], once=key, deadline_ms=100)
+    results = {request: reply.get("number", reply["rev"]) for request, reply in replies.items() if reply["ok"]}
+    assert {operation for _, operation in results} == {"incr", "txn"}
+    return results
+
+
 def stats(world, name):
     return ask(world, name, "stats")["stats"]
 
@@ -192,23 +203,47 @@ def test_id_counts_once_although_the_leader_had_a_wrong_time(by_ms):
 @pytest.mark.parametrize("by_ms", [YEAR_MS, -YEAR_MS, 2 * 3_600_000, -2 * 3_600_000])
 def test_only_owner_remembers_ids_after_it_restarts_alone_with_a_wrong_clock(by_ms):
     world = cluster(3, replicas=1)
-
-    def send_all():
-        replies = {}
-        for key in KEYS[:12]:
-            replies[key, "incr"] = ask(world, "n1", "incr", ks="cp", key=key, once=b"id", deadline_ms=100)
-            replies[key, "txn"] = ask(world, "n1", "txn", ks="cp", put=[[key + b"t", b"v"]], once=key, deadline_ms=100)
-        return {request: reply.get("number", reply["rev"]) for request, reply in replies.items() if reply["ok"]}
-
-    first = send_all()
+    first = send_with_ids(world)
     world.kill("n2")
     world.kill("n3")
     jump(world, "n1", by_ms)
     restart(world, "n1")
     world.timeline.run(10)
-    retried = send_all()
-    assert {operation for _, operation in retried} == {"incr", "txn"}
+    retried = send_with_ids(world)
     assert retried.items() <= first.items()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("by_ms", [2 * HOUR_MS, YEAR_MS])
+def test_only_owner_remembers_the_ids_that_it_stored_while_its_clock_was_ahead(by_ms, restarts):
+    world = cluster(3, replicas=1)
+    world.kill("n2")
+    world.kill("n3")
+    jump(world, "n1", by_ms)
+    restart(world, "n1")
+    world.timeline.run(5)
+    first = send_with_ids(world)
+    jump(world, "n1", -by_ms)
+    restart(world, "n2", "n3", *["n1"] * restarts)
+    world.timeline.run(5)
+    assert first.items() <= send_with_ids(world).items()
+    jump(world, "n1,n2,n3", HOUR_MS)
+    world.timeline.run(5)
+    assert first.items() <= send_with_ids(world).items()
+
+
+def test_cluster_works_in_the_first_minute_of_1970():
+    world = cluster(3)
+    jump(world, "n1,n2,n3", 1000 - world.processes["n1"].clock.wall_ms())
+    restart(world, "n1", "n2", "n3")
+    world.timeline.run(5)
+    assert send_with_ids(world) == send_with_ids(world)
+    for keyspace in ("default", "cp", "typed"):
+        fill(world, "n1", keyspace, 4000)
+        assert ask(world, "n3", "delete", ks=keyspace, key=KEYS[0])["ok"]
+        assert count(world, "n2", keyspace) == len(KEYS) - 1
+        world.timeline.run(3)
+        assert count(world, "n2", keyspace) == 0
 
 
 def test_members_that_disagree_by_seconds_still_expire_keys():

@@ -1,5 +1,6 @@
 """A leader evaluates each write on the records that its log, including the writes before it, produces."""
 
+from functools import partial
 from itertools import product
 from types import SimpleNamespace
 
@@ -9,14 +10,14 @@ from kvbus.consensus.messages import AppendEntries
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.transaction import Transaction, Write
 from kvbus_modes.cp.raft import entries
-from kvbus_modes.cp.raft.receipts import ReceiptKeys
+from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
 from kvbus_modes.cp.requests.group_request import Load, Puts
 from kvbus_modes.cp.requests.proposals import ProposalBuilder
 from kvbus_modes.cp.requests.transactions import build_request
 from tests.unit.consensus.stepped_replica import leader_with_commit
 
 KEYSPACE, NOW_MS, NEVER = Keyspace(name="default", mode="cp"), 1_700_000_000_000, 0
-HEAD = KEYSPACE.engine_head(0)
+HEAD, HOUR_MS = KEYSPACE.engine_head(0), 3_600_000
 
 
 def puts(kind, key, value, ttl_ms=0):
@@ -35,7 +36,8 @@ class Leader:
     def __init__(self):
         self.replica, self.term = leader_with_commit()
         limits = SimpleNamespace(transaction_bytes=1 << 20)
-        self.builder = ProposalBuilder(self.replica.engine, ReceiptKeys(1), lambda space: limits)
+        receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
+        self.builder = ProposalBuilder(self.replica.engine, receipt_keys, lambda space: limits)
 
     def propose(self, *requests, time_ms=NOW_MS):
         """Propose requests that arrive together, and return the results that the leader has computed for them."""
@@ -141,3 +143,23 @@ def test_transaction_deletes_no_key_that_it_has_found_missing(writes):
     log = leader.replica.group.log
     applied = entries.apply(log.entries(1, log.last_index), 1, lambda keys: [None] * len(keys))
     assert list(applied.records) == [HEAD + b"other"]
+
+
+@pytest.mark.parametrize(("first_ms", "retry_ms"), [(0, 0), (0, HOUR_MS), (HOUR_MS, 0), (NOW_MS + 2 * HOUR_MS, NOW_MS)])
+def test_unapplied_id_counts_once_in_the_first_hour_of_1970_and_after_the_time_is_set_back(first_ms, retry_ms):
+    leader = Leader()
+    leader.propose(txn({b"a": Write(b"first")}, once=b"id"), time_ms=first_ms)
+    leader.propose(txn({b"a": Write(b"retry")}, once=b"id"), time_ms=retry_ms)
+    assert leader.records()[b"a"] == (b"first", NEVER)
+
+
+def test_id_that_another_leader_has_stored_under_a_later_hour_counts_once():
+    leader, other = Leader(), Leader()
+    leader.propose(txn({b"b": Write(b"v")}, once=b"earlier id"))
+    other.propose(txn({b"a": Write(b"first")}, once=b"id"), time_ms=NOW_MS + 5 * HOUR_MS)
+    log, term = leader.replica.group.log, leader.term + 1
+    (entry,) = other.replica.group.log.entries(2, 2)
+    leader.replica.hear(1, AppendEntries(term, log.last_index, leader.term, [term], [entry], 0))
+    leader.replica.leader_state()
+    leader.propose(txn({b"a": Write(b"retry")}, once=b"id"))
+    assert leader.records()[b"a"] == (b"first", NEVER)

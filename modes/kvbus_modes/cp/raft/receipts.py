@@ -9,13 +9,17 @@ engine key has one of two forms:
 
 A leader looks for both forms, and writes the short form once every member supports it.
 
+A leader looks in its current hour and in the two adjacent ones. That is not enough after a wrong clock, because the
+only voter of a group serves without any peer against which it could check its time. A leader therefore also looks in
+every later hour that has receipts, and while its time is unconfirmed, in every earlier one.
+
 A keyspace whose mode was switched keeps its receipts of both forms under the number of its *origin*, which is the
 generation before the first switch. An id therefore counts only once even after a switch to AP and back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
@@ -52,7 +56,7 @@ class ReceiptKeys:
         peer_supports: Callable[[NodeIndex, str], bool] = lambda peer, feature: True,
         origin_spaces: Callable[[], Mapping[int, int]] = dict,
         confirmed_ms: Callable[[int], int] = lambda time_ms: time_ms,
-        stored_hours: Callable[[bytes], Iterable[bytes]] = lambda prefix: (),
+        stored_hours: Callable[[bytes, bytes], Iterable[bytes]] = lambda prefix, start: (),
     ) -> None:
         self._has_short_form = partitions <= _MAX_PARTITIONS_WITH_SPARE_BIT
         self._all_support, self._peer_supports = all_support, peer_supports
@@ -60,12 +64,22 @@ class ReceiptKeys:
         self._confirmed_ms, self._stored_hours = confirmed_ms, stored_hours
         # The members' features and the time are checked once for all receipts of a step.
         self._checked_at_ms: int | None = None
-        self._writes_short_form = self._is_time_unconfirmed = False
+        self._writes_short_form = False
+        # The current hour, and the first of the further hours that count.
+        self._hours = 0, 0
+        # The prefixes of the further hours that have receipts, by head. This node writes only to the current hour, so
+        # they stay valid until ``_hours`` changes or another node has led the group.
+        self._further_prefixes: dict[bytes, list[bytes]] = {}
 
-    def candidates(self, key: bytes, request_id: bytes, time_ms: int) -> list[bytes]:
+    def forget_hours(self) -> None:
+        """Search for further hours again, because another leader may have written to them."""
+        self._further_prefixes.clear()
+
+    def candidates(self, key: bytes, request_id: bytes, time_ms: int, unapplied: Collection[bytes] = ()) -> list[bytes]:
         """Return the key for a new receipt, followed by the other keys at which a receipt may already exist.
 
         For an increment, ``key`` is the counter's engine key. For a transaction, it is the partition's head.
+        ``unapplied`` holds the keys of the writes that are not in the engine yet.
         """
         origin = origins.get(space_of_key(key)) if (origins := self._origin_spaces()) else None
         if origin is not None:
@@ -73,14 +87,22 @@ class ReceiptKeys:
         digest = blake2b(pack("<I", len(key)) + key + request_id, digest_size=_HASH_BYTES).digest()
         if time_ms != self._checked_at_ms:
             self._checked_at_ms, self._writes_short_form = time_ms, self._all_support(SHORT_RECEIPTS)
-            self._is_time_unconfirmed = self._confirmed_ms(time_ms) < time_ms
-        is_short = origin is not None or self._writes_short_form
-        prefixes = _hour_prefixes(key[:ENGINE_HEAD_BYTES], time_ms // _HOUR_MS, self._has_short_form, is_short)
-        if self._is_time_unconfirmed:
-            # The only voter of a group serves without any peer, so it cannot check its clock against theirs.
-            stored = chain.from_iterable(map(self._stored_hours, self.prefixes(key[:ENGINE_HEAD_BYTES])))
-            prefixes = [*dict.fromkeys(chain(prefixes, stored))]
-        return [prefix + digest for prefix in prefixes]
+            hour = time_ms // _HOUR_MS
+            if (hours := (hour, 0 if self._confirmed_ms(time_ms) < time_ms else hour + 2)) != self._hours:
+                self._hours, self._further_prefixes = hours, {}
+        head, is_short = key[:ENGINE_HEAD_BYTES], origin is not None or self._writes_short_form
+        prefixes = _hour_prefixes(head, self._hours[0], self._has_short_form, is_short)
+        if (further := self._further_prefixes.get(head)) is None:
+            further = self._further_prefixes[head] = self._find_further_prefixes(head, prefixes, unapplied)
+        return [prefix + digest for prefix in prefixes + further]
+
+    def _find_further_prefixes(self, head: bytes, usual: Sequence[bytes], unapplied: Collection[bytes]) -> list[bytes]:
+        found: list[bytes] = []
+        for prefix in self.prefixes(head):
+            start = prefix + pack(">I", self._hours[1])
+            found += self._stored_hours(prefix, start)
+            found += [key[:-_HASH_BYTES] for key in unapplied if key >= start and key.startswith(prefix)]
+        return [each for each in dict.fromkeys(found) if each not in usual]
 
     def prefixes(self, head: bytes) -> list[bytes]:
         """Return the prefixes that precede the names of a partition's receipts, with the long form first."""
@@ -118,9 +140,8 @@ class ReceiptKeys:
         return self._has_short_form and key[_FLAG_BYTE] >= _FLAG
 
 
-def stored_hours(engine: Engine, prefix: bytes) -> Iterator[bytes]:
-    """Yield ``prefix`` followed by each hour of which ``engine`` has a receipt under that prefix."""
-    start = prefix
+def stored_hours(engine: Engine, prefix: bytes, start: bytes) -> Iterator[bytes]:
+    """Yield ``prefix`` followed by each hour of which ``engine`` has a receipt, from the key ``start``."""
     while pair := next(iterate(engine, start, prefix + b"\xff"), None):
         hour_prefix = pair[0][:-_HASH_BYTES]
         yield hour_prefix
@@ -134,7 +155,7 @@ def _hour_prefixes(head: bytes, hour: int, has_short_form: bool, writes_short_fo
     if writes_short_form:
         forms.reverse()
     # Also look in the next hour, because the previous leader's clock may have been ahead of this node's clock.
-    return [form + pack(">I", each) for form in forms for each in (hour, hour - 1, hour + 1)]
+    return [form + pack(">I", each) for form in forms for each in (hour, hour - 1, hour + 1) if each >= 0]
 
 
 def _toggle_flag(head: bytes) -> bytes:

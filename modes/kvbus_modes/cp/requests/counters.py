@@ -38,12 +38,14 @@ class PendingRecords:
 
     Attributes:
         next_index: The index of the first entry that the view does not include completely.
+        keys: The keys that the included entries write.
     """
 
     def __init__(self, entries: Sequence[bytes], first: int, get_records: GetRecords) -> None:
         self._get_records = get_records
         self.next_index = first
         self._records: dict[bytes, bytes] = {}
+        self.keys = self._records.keys()
         self.add(entries)
 
     def add(self, entries: Sequence[bytes]) -> None:
@@ -63,7 +65,7 @@ class PendingRecords:
 
     def get_records(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the records at ``keys``."""
-        if self._records.keys().isdisjoint(keys):
+        if self.keys.isdisjoint(keys):
             return self._get_records(keys) if keys else []
         missing = [key for key in keys if key not in self._records]
         stored = dict(zip(missing, self._get_records(missing), strict=True)) if missing else {}
@@ -76,7 +78,7 @@ def increments(
     """Return one entry for all increments of one key, and the result of each increment."""
     key = request.key
     receipts = [
-        [] if increment_id is None else receipt_keys.candidates(key, increment_id, time_ms)
+        [] if increment_id is None else receipt_keys.candidates(key, increment_id, time_ms, pending_records.keys)
         for increment_id in request.ids
     ]
     candidate_keys = [candidate for each in receipts for candidate in each]

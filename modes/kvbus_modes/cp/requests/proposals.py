@@ -48,6 +48,8 @@ class ProposalBuilder:
         # Each group's view of its unapplied entries, with the term and the applied index for which it is valid. Without
         # this cache, every step would decode those entries again.
         self._views: dict[int, tuple[tuple[int, int], PendingRecords]] = {}
+        # The term in which each group's latest view was made.
+        self._terms: dict[int, int] = {}
 
     def pending_records(self, group: Group) -> PendingRecords:
         """Return a leader's records as they will be after the last entry of its log.
@@ -59,6 +61,9 @@ class ProposalBuilder:
         position = log.term, log.applied_index
         valid_at, view = self._views.get(group.group_id, (None, None))
         if view is None or valid_at != position:
+            if self._terms.get(group.group_id) != log.term:
+                self._terms[group.group_id] = log.term
+                self._receipt_keys.forget_hours()
             view = PendingRecords((), position[1] + 1, self._engine.multi_get)
             self._views[group.group_id] = position, view
         if view.next_index <= log.last_index:

@@ -114,7 +114,9 @@ def evaluate(
     """
     keys, actions, conditions, scoped_id = request.keys, request.actions, request.expected, request.scoped_id
     observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
-    receipts = [] if scoped_id is None else receipt_keys.candidates(request.head, scoped_id, time_ms)
+    receipts = (
+        [] if scoped_id is None else receipt_keys.candidates(request.head, scoped_id, time_ms, pending_records.keys)
+    )
     records = _read_in_slices(pending_records, [*map(keys.__getitem__, observed), *receipts])
     current: list[Success] = [(0, [])] * len(actions)
     writes: Writes = {}

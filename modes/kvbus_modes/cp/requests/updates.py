@@ -31,7 +31,10 @@ def evaluate_updates(
     key to ``max_bytes``.
     """
     key = request.key
-    receipts = [[] if once is None else receipt_keys.candidates(key, once, time_ms) for once in request.ids]
+    receipts = [
+        [] if once is None else receipt_keys.candidates(key, once, time_ms, pending_records.keys)
+        for once in request.ids
+    ]
     candidate_keys = [candidate for each in receipts for candidate in each]
     record, *stored_receipts = pending_records.get_records([key, *candidate_keys])
     receipt_values = {
