@@ -10,7 +10,7 @@ from time import monotonic
 
 import pytest
 
-from kvbus.client import Client, GetReply, PutReply
+from kvbus.client import Client, PutReply
 from tests.live.local_cluster import DIE_WITH_PARENT, LocalCluster, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.private_mounts import need_tools
@@ -69,7 +69,7 @@ def test_node_at_its_file_limit_serves_connected_clients(tmp_path: Path) -> None
             keys = load(nodes, client)
             with many_clients(nodes.node("n1").client):
                 wait_until_full(nodes)
-                found = [reply.value or b"" for reply in client.get_many(keys) if isinstance(reply, GetReply)]
+                found = [reply.value or b"" for reply in client.get_many(keys, raise_on_error=True)]
                 assert list(map(len, found)) == [_VALUE_BYTES] * len(keys)
                 large = sum(1 for _ in client.scan(with_values=True, page_keys=_LARGE_REPLY))
                 assert large == len(keys)
