@@ -21,9 +21,10 @@ WORDS = [b"0", b"1", b"3", b"-1", b"-2", b"9", b"007", b"1.5", b"f", b"g", b"", 
 # Times are far apart, so that the two clocks cannot lead to different replies.
 TIMES = [b"-5", b"0", b"x"]
 OPTIONS = [b"NX", b"XX", b"GT", b"LT", b"GET", b"KEEPTTL", b"PERSIST", b"EX"]
-# These commands are random, or depend on the exact time.
+# These commands are random, or depend on the exact time or on the server's own encoding.
 NAMES = sorted(
-    {*COMMANDS} - {b"SPOP", b"SRANDMEMBER", b"PTTL", b"EXPIRETIME", b"PSETEX", b"PEXPIRE", b"HSCAN", b"SSCAN"}
+    {*COMMANDS}
+    - {b"SPOP", b"SRANDMEMBER", b"PTTL", b"EXPIRETIME", b"PSETEX", b"PEXPIRE", b"HSCAN", b"SSCAN", b"MEMORY"}
 )
 UNORDERED = (b"SMEMBERS", b"SUNION", b"SINTER", b"SDIFF", b"HKEYS", b"HVALS", b"HGETALL")
 
@@ -35,6 +36,9 @@ def random_command(random: Random, times: list[bytes]) -> tuple[bytes, ...]:
     words = [name, *random.choices(WORDS, k=count - 1)]
     words[command.keys] = random.choices(KEYS, k=len(words[command.keys]))
     time = random.choice([times.pop(), times.pop(), *TIMES])
+    if name == b"EXPIREAT":
+        # The simulated gateway's clock begins 1,000 s after the epoch, and the time must be in the past for both.
+        time = time.removesuffix(b"000")
     if b"EXPIRE" in name or name == b"SETEX":
         words[2] = time
     if b"EXPIRE" in name or name in (b"SET", b"GETEX"):
