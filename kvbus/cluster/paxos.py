@@ -25,7 +25,7 @@ restart. That is safe because an acceptor promises each ballot only once, and no
 The first document registers no voter ids, which show that an acceptor has not lost its votes. For the cluster's first
 change, each acceptor therefore reports whether it has *met the founders*: every other member has told it that no change
 was in progress, so no vote that it may have lost before then matters. A majority of such acceptors is a quorum. The
-first round still waits for all members, so that the change can register all their ids.
+first round still waits for all members, and the change registers the id of each member that has responded in any round.
 
 Source: Lamport, Paxos Made Simple (2001).
 """
@@ -133,6 +133,8 @@ class Paxos:
         self._write_failures: list[NodeIndex] = []
         # The voters among ``_votes`` that have met the founders.
         self._founding_votes: set[NodeIndex] = set()
+        # The latest id that each voter has reported in any round for the first change.
+        self._voter_ids: dict[NodeIndex, str] = {}
         self._has_timed_out = False
         self._retry_at = 0.0
         self._preemptions = 0
@@ -241,6 +243,8 @@ class Paxos:
         promised = _ballot(fields["promised"])
         if fields["given"]:
             self._votes[sender] = str(fields["voter"])
+            if self.state.document.epoch == FIRST_EPOCH:
+                self._voter_ids[sender] = self._votes[sender]
             if fields.get("has_met_founders"):
                 self._founding_votes.add(sender)
         elif promised > self._ballot:
@@ -290,9 +294,12 @@ class Paxos:
             return True
         return self._persist(replace(self.state, promised=self._ballot, accepted=self._ballot, value=proposal))
 
+    def _has_founding_quorum(self) -> bool:
+        return self._has_timed_out and 2 * len(self._founding_votes) > len(self.state.document.voters())
+
     def _has_quorum(self) -> bool:
         document = self.state.document
-        if self._has_timed_out and 2 * len(self._founding_votes) > len(document.voters()):
+        if self._has_founding_quorum():
             return True
         # A diverged voter never votes again, but it may be the only one that remembers a chosen document.
         abstainers = mask_of([node for node, epoch in self._diverged().items() if 0 < epoch <= document.epoch])
@@ -342,8 +349,10 @@ class Paxos:
         """Register the responders' voter ids in the first change, so that later changes need only a majority."""
         if after is None or after is self.state.document or self.state.document.epoch > FIRST_EPOCH:
             return after
+        # Unless the founders are a quorum, a new id for a silent voter would let the round end without that voter.
+        ids = self._voter_ids if self._has_founding_quorum() else self._votes
         members = enumerate(after.entries)
-        entries = (replace(each, voter=each.voter or self._votes.get(NodeIndex(node), "")) for node, each in members)
+        entries = (replace(each, voter=each.voter or ids.get(NodeIndex(node), "")) for node, each in members)
         return replace(after, entries=tuple(entries))
 
     def _complete_change(self, outcome: Document | ClientError) -> None:

@@ -77,7 +77,7 @@ class Readiness:
         """Record the document that is about to replace the node's topology. ``voter`` is the directory's voter id.
 
         An emptied or restored directory gets a new voter id, so an id that both documents register proves that the
-        directory is the same. The first document registers no ids, and the second has the ids that voted for it.
+        directory is the same. The first document registers no ids, and the second has the ids that its proposer heard.
 
         A disk image has the same voter id, and may predate votes in a mode that the document adds. The node can rule
         that out only if the document was decided after its peers accepted it.

@@ -281,6 +281,24 @@ def test_promises_of_the_founders_do_not_count_as_their_acceptance():
     assert node.paxos.state.document.epoch == 1
 
 
+@pytest.mark.parametrize("early", [[2], [3], [2, 3]])
+def test_first_change_registers_the_voters_that_responded_only_before_its_timeout(early):
+    node, ballot = proposer(document=first_document(5), has_met_founders=True)
+    for sender in early:
+        grant(node, sender, PROMISE, ballot, voter=f"early {sender}", has_met_founders=True)
+    ballot = start_round(node)
+    grant(node, 1, PROMISE, ballot, voter="late 1", has_met_founders=True)
+    accept = grant(node, 2, PROMISE, ballot, voter="late 2", has_met_founders=True)
+    voters = ["v0", "late 1", "late 2", "early 3" if 3 in early else "", ""]
+    assert [each["voter"] for each in accept["document"]["members"]] == voters
+
+
+def test_promise_of_an_earlier_round_does_not_complete_the_first_quorum():
+    node, ballot = proposer(document=first_document())
+    grant(node, 2, PROMISE, ballot)
+    assert grant(node, 1, PROMISE, start_round(node)) is None
+
+
 def test_first_change_that_is_in_effect_already_proposes_no_document():
     first = first_document()
     node, ballot = proposer(lambda document: document, first, has_met_founders=True)
