@@ -237,7 +237,9 @@ class LossMonitor:
                 yield evidence
 
     def accept(self, seen_epoch: int | None, document: Document) -> Document:
-        """Return the next document with an operator's consent to all recorded losses.
+        """Return the next document with an operator's consent to all recorded losses, or ``document`` if it has one.
+
+        A lost group stays on record until its members act on the consent, which they do only when all of them are up.
 
         Raises:
             BadRequest: A loss has been found since the epoch that the operator has seen.
@@ -247,9 +249,10 @@ class LossMonitor:
             raise BadRequest("the cluster has found a further loss meanwhile; run kvbus accept-loss again to see it")
         groups = losses.groups_with(Outcome.LOST) + losses.groups_with(Outcome.INCOMPLETE)
         partitions = losses.partitions.union(losses.weakened, groups)
-        if not partitions:
+        directory_ids = [*self._lost_ids(), *self._silent_lost_ids(losses)]
+        if not partitions or loss_rules.has_consent(losses, partitions, directory_ids):
             return document
-        return loss_rules.with_consent(document.next(), partitions, self._lost_ids())
+        return loss_rules.with_consent(document.next(), partitions, directory_ids)
 
     def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
         """Apply a removal with ``--force``, which is a consent to the losses of the removed members' partitions."""
@@ -284,6 +287,12 @@ class LossMonitor:
     def _lost_ids(self) -> list[str]:
         reports = [self.report(), *(report for _, report in self._reports.values())]
         return [report.directory_id for report in reports if report.has_lost]
+
+    def _silent_lost_ids(self, losses: Losses) -> list[str]:
+        """Return the ids that the lost groups have on record for the members without a report, which may be down."""
+        recorded = [losses.groups[group].directories for group in losses.groups_with(Outcome.LOST)]
+        reporting = {self._me, *self._reports}
+        return sorted({ids[node] for ids in recorded for node in ids if node not in reporting})
 
 
 def trace_losses(before: Document, after: Document, out: Effects) -> None:

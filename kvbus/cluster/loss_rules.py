@@ -201,6 +201,15 @@ def _find_consent(
     return None
 
 
+def has_consent(losses: Losses, partitions: frozenset[int], directory_ids: Iterable[str]) -> bool:
+    """Return whether the latest consent follows the latest loss, and covers these partitions and directories."""
+    if not losses.consents:
+        return False
+    latest = losses.consents[-1]
+    is_current = latest.epoch > losses.epoch and not latest.is_adoption
+    return is_current and partitions <= latest.partitions and {*directory_ids} <= {*latest.directory_ids}
+
+
 def holders(document: Document, partition: int) -> list[NodeIndex]:
     """Return the members that should have a partition's data: its owners, and the source of its move."""
     move = document.moves.get(partition)

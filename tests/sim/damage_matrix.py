@@ -248,6 +248,11 @@ class Image:
             assert not self._failed_reads(world) or is_damage_reported
         self._start_peers(world)
         if is_log_end and not has_peers:
+            world.timeline.run(3)
+            if world.processes[VICTIM].node.topology.lost_groups:
+                # The log held a whole Raft group, and only an operator may give that up.
+                world.change_members("admin.accept_loss", {})
+                wait_for(world, lambda: not world.processes[VICTIM].node.topology.lost_groups)
             assert world.client(VICTIM).put(b"new", b"value")
             return "lost log end"
         deadline = world.timeline.now + _REPAIR_SECONDS

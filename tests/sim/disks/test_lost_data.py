@@ -256,6 +256,26 @@ def test_consent_is_refused_for_a_loss_that_the_operator_has_not_seen():
     assert cluster.loss.outcome is Outcome.ACCEPTED
 
 
+@pytest.mark.parametrize("layout", [OWNERS, WITNESS])
+@pytest.mark.parametrize("via", ["owner", "bystander"])
+@pytest.mark.parametrize("is_member_down", [False, True])
+def test_one_request_gives_one_consent_and_the_group_continues_when_all_members_are_up(layout, via, is_member_down):
+    cluster, _ = lost_group(layout)
+    world, replies = cluster.world, []
+    if is_member_down:
+        world.kill(cluster.owners[1])
+        world.timeline.run(3)
+    receiver = cluster.owners[0] if via == "owner" else cluster.bystander
+    world.change_members("admin.accept_loss", {}, replies.append, via=receiver)
+    cluster.run()
+    assert len(replies) == len(losses_of(world, receiver).consents) == 1
+    if is_member_down:
+        world.start(cluster.owners[1])
+        cluster.run()
+    assert cluster.loss.outcome is Outcome.ACCEPTED
+    assert cluster.write()
+
+
 def test_forced_removal_is_a_consent():
     cluster = Cluster()
     assert cluster.write(3)

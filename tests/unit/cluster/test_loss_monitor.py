@@ -275,6 +275,35 @@ def test_consent_covers_no_loss_that_the_operator_has_not_seen():
         node.monitor.accept(3, node.topology.state)
 
 
+@pytest.mark.parametrize(
+    ("consent", "is_repeated"),
+    [
+        (Consent(5, frozenset({0}), ("d0/0", "d1")), False),
+        (Consent(4, frozenset({0}), ("d0/0", "d1")), True),
+        (Consent(5, frozenset(), ("d0/0", "d1")), True),
+        (Consent(5, frozenset({0}), ("d0/0",)), True),
+        (Consent(5, frozenset({0}), ("d0/0", "d1"), is_adoption=True), True),
+    ],
+    ids=["the same", "older than the loss", "other partitions", "other directories", "adoption"],
+)
+def test_consent_is_given_again_only_if_the_latest_one_does_not_cover_the_loss(consent, is_repeated):
+    node = Node(EMPTIED, is_emptied=True, loss=GroupLoss(Outcome.LOST, 4, {0: "d0/0", 1: "d1"}), consents=(consent,))
+    assert (node.monitor.accept(None, node.topology.state) is not node.topology.state) is is_repeated
+
+
+def test_no_consent_is_given_without_a_loss():
+    node = Node(INTACT)
+    assert node.monitor.accept(None, node.topology.state) is node.topology.state
+
+
+def test_consent_covers_the_recorded_directory_of_a_member_only_if_that_member_is_silent():
+    node = Node(EMPTIED, is_emptied=True, size=4, loss=GroupLoss(Outcome.LOST, 4, dict(enumerate("abcd"))))
+    node.hear(1, EMPTIED)
+    node.hear(2, INTACT)
+    (consent,) = node.monitor.accept(None, node.topology.state).losses.consents
+    assert sorted(consent.directory_ids) == ["d", "d0/0", "d1"]
+
+
 def test_adoption_waits_for_the_reports_of_all_members():
     node = Node(INTACT)
     node.hear(1, INTACT)
