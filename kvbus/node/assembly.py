@@ -124,6 +124,12 @@ def with_layout(config: NodeConfig, stored_layout: str) -> NodeConfig:
     return replace(config, partitions=int(fixed["partitions"]), raft_groups=groups, copysets=bool(fixed["copysets"]))
 
 
+def without_later_members(config: NodeConfig, stored_layout: str) -> NodeConfig:
+    """Return the configuration with only the founders that this layout names, if this node is one of them."""
+    founders = tuple(member for member in config.members if f" {member.name}(" in stored_layout)
+    return replace(config, members=founders) if any(each.name == config.name for each in founders) else config
+
+
 def has_keys(engine: Engine, keyspace: Keyspace, partitions: int) -> bool:
     """Return whether the engine holds a readable key of ``keyspace``."""
     for head in map(keyspace.engine_head, range(partitions)):

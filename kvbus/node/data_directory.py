@@ -20,7 +20,7 @@ from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
-from kvbus.node.assembly import Assembly, has_keys, layout, with_layout
+from kvbus.node.assembly import Assembly, has_keys, layout, with_layout, without_later_members
 from kvbus.node.backup.adoption import lists_new_addresses, with_file_addresses
 from kvbus.node.identity import IdentityFile, NodeIdentity, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
@@ -81,6 +81,9 @@ class DataDirectory:
         self._topology_file = TopologyFile(disk, config.data_dir, new_id)
         document, voter = self._topology_file.read(must_exist=stored is not None and stored.is_topology_saved), ""
         lineage, stored_document = "" if stored is None else stored.lineage, document
+        if stored is not None and document is None and lineage:
+            # The file of an adoption lists all members, of which some may have joined after this snapshot was taken.
+            config = without_later_members(config, stored.layout)
         if stored is not None and document is not None and document.awaits_adoption(lineage):
             document = with_file_addresses(document, config, stored.file_settings)
         if document is not None:

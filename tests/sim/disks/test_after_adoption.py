@@ -1,6 +1,7 @@
 """A restored cluster is an ordinary cluster, for its members and for the clients that have outlived the restore."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -9,6 +10,7 @@ from kvbus.cli.status.survey import _authority
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch
 from kvbus.core.topology import changes
+from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
@@ -169,6 +171,34 @@ def test_node_is_rebuilt_with_the_file_of_the_adoption_although_its_short_id_dif
         await_ready(world)
         ledger.check(name)
     assert not world.processes["n2"].directory.identity.must_join
+
+
+@pytest.mark.parametrize("older", [["n3"], ["n1", "n2"]], ids="-".join)
+@pytest.mark.parametrize("joiner", ["n", "n4"])
+def test_file_of_an_adoption_may_list_a_member_whose_join_was_the_first_change_after_the_image(older, joiner):
+    world = World(3, seed=1, partitions=4, raft_groups=2, keyspaces=KEYSPACES)
+    await_ready(world)
+    ledger = Ledger(world)
+    ledger.write(b"value")
+    early = {name: world.take_image(name) for name in older}
+    assert world.topology.epoch == 1
+    grow(world, joiner)
+    images = images_of(world) | early
+    for name in images:
+        list_members(world, name, world.topology.members)
+    restore(world, images)
+    assert sorted(world.members()) == sorted(images)
+    for name in images:
+        ledger.check(name)
+
+
+def test_file_with_a_further_founder_is_refused_without_an_adoption():
+    world = World(3, seed=1, partitions=4)
+    await_ready(world)
+    world.kill("n1")
+    list_members(world, "n1", [*world.topology.members, replace(world.topology.members[2], name="n4")])
+    with pytest.raises(ConfigError, match="was created for members"):
+        world.start("n1")
 
 
 def test_only_member_that_is_killed_during_the_first_join_is_not_rebuilt():
