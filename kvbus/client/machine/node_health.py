@@ -36,7 +36,7 @@ _LAG_BODY = dumps({"id": LAG_ID, "op": "ping"})
 _PINGS_PER_SECOND = 4
 """The average rate of the pings that measure round trips, which does not grow with the cluster."""
 _QUIET_SECONDS = 2.0
-"""A node is quiet if it has sent nothing for this long, so that the speed of its link is unknown."""
+"""A node is quiet if it has sent nothing for this long, or if its latest reply says nothing about its link's speed."""
 _VERDICT_SECONDS = 3.0
 """A client without requests follows a late ping for at most this long, which suffices to find the link slow."""
 _CONFIRMATION_SECONDS = 0.25
@@ -108,7 +108,11 @@ class NodeHealth:
             for address, node in links.nodes.items()
             if node.pinged_at == inf and address in (links.local or links.nodes) and links.is_usable(address, now)
         }
-        quiet = [address for address, node in choices.items() if now >= node.heard_at + _QUIET_SECONDS]
+        quiet = [
+            address
+            for address, node in choices.items()
+            if now >= node.heard_at + _QUIET_SECONDS or node.heard_at == node.notified_at
+        ]
         if len(quiet) == len(choices):
             # The client has been idle. One that sends requests so rarely would pay a round of pings for each of them.
             self.quiet_at = now + _QUIET_SECONDS / 2
@@ -152,9 +156,16 @@ class NodeHealth:
                 node.lags_since, node.is_slow = inf, False
                 self.update()
 
+    def on_probe_reply(self, address: str, now: float) -> None:
+        """Process the reply to a probe, which follows any newer report of that node."""
+        self.confirming = [each for each in self.confirming if each != address]
+        if node := self._links.nodes.get(address):
+            node.notified_at = now
+
     def on_report(self, address: str, reply: Fields, now: float) -> None:
         """Process a reply to ``await_links``."""
         nodes = self._links.nodes
+        nodes[address].notified_at = now
         match reply:
             case {"version": int(), "removals": int(), "unreachable": list(), "hung": list(), "slow": list()} if (
                 isinstance(reply.get("probation", []), list)

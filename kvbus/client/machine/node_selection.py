@@ -67,6 +67,7 @@ class NodeRecord:
         is_unresponsive: Whether the node accepts connections but has left a hello unanswered.
         avoided: The time until which each reason applies.
         heard_at: The time of the node's latest reply.
+        notified_at: The time of its latest reply to a probe or to ``await_links``, whose delay is not measured.
         probe_at: The time of the next probe if the node is suspected, and otherwise inf.
         has_timed_out: Whether a request has timed out since the node's latest reply.
         await_at: The time of the next ``await_links``, or inf if one is in flight or the node has none.
@@ -81,6 +82,7 @@ class NodeRecord:
     is_unresponsive: bool = False
     avoided: dict[Reason, float] = field(default_factory=dict[Reason, float])
     heard_at: float = 0.0
+    notified_at: float = -inf
     probe_at: float = inf
     has_timed_out: bool = False
     await_at: float = inf

@@ -512,7 +512,7 @@ class ClientMachine:
             elif request_id == LAG_ID and self.links.is_up(address):
                 self._health.on_lag_reply(address, now)
             elif request_id == PROBE_ID:
-                self._health.confirming = [each for each in self._health.confirming if each != address]
+                self._health.on_probe_reply(address, now)
             elif not self._direct_gets.on_reply(address, reply, now):
                 # The reply arrived after the timeout, or it belongs to a frame that the node could not parse.
                 self.unmatched_replies += 1
