@@ -73,6 +73,7 @@ class ScanBatch(Batch):
         "request",
         "resolve",
         "responses",
+        "run_started_at",
         "size",
         "start",
         "stride",
@@ -86,9 +87,14 @@ class ScanBatch(Batch):
     end: bytes
     last_partition: int
     unqueried: list[NodeIndex]
+    run_started_at: float
     hedge_at: float
     hedge_seconds: float
-    """The wait before a hedged request. It doubles after a useless one, because this node's own link may be slow."""
+    """The wait before a hedged request.
+
+    After a useless one, it is twice the time that the run has taken. This node's own link may be slow, and a further
+    useless response would delay those of the next run.
+    """
     hedged: NodeMask
     responses: dict[NodeIndex, ScanResult]
     items: list[tuple[bytes, list[bytes]]]
@@ -269,7 +275,7 @@ class ScanCoordinator:
         del self.in_flight[batch.id]
         batch.begin_run(self._new_batch_id(), replicas, requirement)
         self.in_flight[batch.id] = batch
-        batch.last_partition = last
+        batch.last_partition, batch.run_started_at = last, now
         if batch.request.range is None:
             batch.end = batch.keyspace.engine_head(last) + AFTER_ALL
         self._rotation += 1
@@ -365,7 +371,7 @@ class ScanCoordinator:
         batch.release(self._links)
         self._replies.mark(batch, batch.keyspace, now)
         if batch.hedged and not batch.hedged & batch.answered:
-            batch.hedge_seconds *= 2
+            batch.hedge_seconds = 2 * (now - batch.run_started_at)
         responses = list(batch.responses.values())
         reverse = batch.request.reverse
         frontiers = [response.keys[0 if reverse else -1] for response in responses if not response.exhausted]
