@@ -50,6 +50,8 @@ class Cluster:
         patch.object(DealerConnection, "is_stale", return_value=False).start()
         # The phase of the clock polls depends on a race at start-up, so they would fall into a case only in some runs.
         patch("kvbus.cluster.clock._POLL_SECONDS", NEVER_SECONDS).start()
+        # A probe is answered here at the instant of its sending, which a check in that phase takes for no answer.
+        patch("kvbus.core.health.hang_detector._CHECK_SECONDS", NEVER_SECONDS).start()
         servers = [Server(load_config(_write_config(folder, name, ports, mode), {})) for name in ports]
         # The disk counts as fast, however long its thread waits for a core.
         open_syncer = partial(SyncThread, fast_seconds=NEVER_SECONDS)
