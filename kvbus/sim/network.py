@@ -229,6 +229,11 @@ class Network:
 
     def resume(self, end: int) -> None:
         """Mark the process at ``end`` as running again."""
+        if end not in self._paused:
+            # Only the event loop was blocked. ZeroMQ has connected meanwhile, so the handshakes follow at once.
+            for connection in self._connections_of(end):
+                if connection.is_connecting:
+                    self._timeline.at(self._timeline.now + self.delay_seconds[0], partial(self._greet, connection))
         self._paused.pop(end, None)
         self._recover(self._connections_of(end))
 
@@ -363,6 +368,9 @@ class Network:
 
     def _establish(self, connection: SimConnection) -> None:
         connection.is_connecting = False
+        self._greet(connection)
+
+    def _greet(self, connection: SimConnection) -> None:
         is_current = self._connections.get((connection.initiator, connection.acceptor)) is connection
         if not is_current or connection.is_up or self._is_broken(connection):
             return
