@@ -184,10 +184,14 @@ def cluster(cut=None):
     run.change_members("leave", "n1")
     run.write_every_kind()
 
-    run.wait(run.victim_leads)
-    world.partition("n4")
-    with world.client("n4", keyspace="cp", deadline_ms=300) as client, suppress(ClientError):
-        client.put(b"deleted", b"never committed")
+    with world.client("n4", keyspace="cp", deadline_ms=300) as client:
+        # The client connects first, because the victim soon tries to return the leadership.
+        with suppress(ClientError):
+            client.get(b"kept", deadline_ms=2000)
+        run.wait(run.victim_leads)
+        world.partition("n4")
+        with suppress(ClientError):
+            client.put(b"deleted", b"never committed")
     # The first write replaces that entry. The second one exceeds the log budget, so n4 needs a snapshot.
     for key, value in (b"small", b"1"), (b"large", bytes(2000)):
         run.entry = "n2"
