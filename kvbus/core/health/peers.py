@@ -343,6 +343,13 @@ class PeerHealth:
         """Return the unreliable peers whose link may be at fault, because their latest outage was not a crash."""
         return self.unreliable() & ~self.crashed
 
+    def well_linked(self) -> NodeMask:
+        """Return the reachable nodes whose links give no cause for doubt.
+
+        A node avoids at most half of the members, but a fault of its own network puts all its peers on probation.
+        """
+        return self.reachable() & ~(self.badly_linked() | self.on_probation & ~self.crashed)
+
     def reasons_to_depose(self, leader: NodeIndex, now: float) -> int:
         """Return the sum of the impairments for which this node would depose ``leader``."""
         if not (self.unreliable() | self.narrow) >> leader & 1:

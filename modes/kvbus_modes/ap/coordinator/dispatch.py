@@ -312,9 +312,7 @@ class Coordinator:
 
     def _needs_bad_link(self, columns: RequestColumns) -> bool:
         """Return whether this node reaches a majority of some key's replicas only over a link that is bad or down."""
-        links = self._links
-        # A node avoids at most half of the members, but its own bad network puts all its peers on probation.
-        good = links.reachable() & ~(links.badly_linked() | links.on_probation & ~links.crashed)
+        good = self._links.well_linked()
         if not (bad := self._topology.member_mask & ~good):
             return False
         masks = [part.replicas.mask for part in self._locators[columns.keyspace].locate(columns)]
