@@ -68,12 +68,13 @@ def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
     return not hello.joined and known.incarnation - hello.incarnation > MAX_INCARNATIONS_AHEAD
 
 
-def _has_lost_data(hello: Hello, known: KnownPeer) -> bool:
+def _has_lost_data(hello: Hello, known: KnownPeer, *, may_have_joined: bool) -> bool:
     """Return whether the sender has started from another data directory or an old copy since this node last saw it."""
     if not hello.rebuilt_in <= known.incarnation < hello.incarnation:
         # The sender has not restarted, or it has finished a rebuild that has repaired any loss that this node can see.
         return False
-    return known.node_id != hello.node_id or not hello.joined or 0 < hello.copy_of < known.incarnation
+    predates_join = may_have_joined and not hello.joined
+    return known.node_id != hello.node_id or predates_join or 0 < hello.copy_of < known.incarnation
 
 
 class Handshake:
@@ -156,6 +157,8 @@ class Handshake:
         self.min_incarnation = 0
         # The incarnation with which each member connected after its data directory was replaced.
         self._replaced: dict[str, int] = {}
+        # The new data directories that have only welcomed this process. They have had no link on which to respond.
+        self._unheard_ids: set[str] = set()
         # The features in each member's latest hello, even if it was refused.
         self._claimed_features = dict(self.features)
 
@@ -442,8 +445,9 @@ class Handshake:
     def _record_peer(self, hello: Hello) -> None:
         """Remember the sender of an accepted hello."""
         known = self.known_peers.get(hello.name)
-        if known is not None and _has_lost_data(hello, known):
+        if known is not None and _has_lost_data(hello, known, may_have_joined=known.node_id not in self._unheard_ids):
             self._replaced[hello.name] = hello.incarnation
+        self._unheard_ids.discard(hello.node_id)
         replaced = [known.node_id] if known is not None and known.node_id != hello.node_id else []
         if replaced:
             self.rollbacks.peers.pop(hello.name, None)
@@ -496,13 +500,17 @@ class Handshake:
         Only a WELCOME replaces the remembered start, because it proves that the peer has compared that start with its
         history. The peer could otherwise erase the evidence of its own rollback.
         """
-        refusal = self.check_hello(hello)
-        if refusal is None and (position := hello.position) is not None:
+        is_unheard = not hello.joined and (hello.name not in self.known_peers or hello.node_id in self._unheard_ids)
+        if refusal := self.check_hello(hello):
+            return refusal
+        if is_unheard:
+            self._unheard_ids.add(hello.node_id)
+        if (position := hello.position) is not None:
             seen = self.rollbacks.peers.get(hello.name)
             if seen is None or seen.start_id != position.start_id:
                 self.rollbacks.peers[hello.name], self.has_unsaved_state = position, True
             self.rollbacks.record_report(position.start_id, position.lsn)
-        return refusal
+        return None
 
     def _check_own_history(self, hello: Hello) -> None:
         """Begin a rebuild if the sender has seen this member with writes that it no longer has."""

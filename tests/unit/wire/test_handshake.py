@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -92,6 +93,27 @@ def test_unknown_member_is_new_but_must_rebuild_if_killed_before_joining() -> No
     again = replace(new, incarnation=6)
     assert shake.check_hello(again) is None
     assert shake.needs_rebuild(again)
+
+
+MEETINGS = [
+    meetings for count in (1, 2, 3) for meetings in product(product(("hello", "welcome"), (False, True)), repeat=count)
+]
+
+
+@pytest.mark.parametrize("replaces_directory", [False, True])
+@pytest.mark.parametrize("restarts_between", [False, True])
+def test_restart_before_joining_needs_no_rebuild_only_if_the_member_cannot_have_responded(
+    replaces_directory, restarts_between
+):
+    for meetings in MEETINGS:
+        shake = handshake(n2=KnownPeer("id0", 4)) if replaces_directory else handshake()
+        for number, (message, joined) in enumerate(meetings):
+            hello = replace(PEER, incarnation=5 + number * restarts_between, joined=joined)
+            assert getattr(shake, f"check_{message}")(hello) is None
+        again = replace(PEER, incarnation=9, joined=False)
+        assert shake.check_hello(again) is None
+        may_have_responded = replaces_directory or set(meetings) != {("welcome", False)}
+        assert shake.needs_rebuild(again) == may_have_responded, meetings
 
 
 def test_each_peer_verdict_on_the_local_directory_is_reported_once() -> None:
