@@ -139,7 +139,7 @@ class Group:
         # The votes received as a pre-candidate or a candidate.
         self._votes = VoteTally(self._member_count)
         # The extra time for which a candidate waits, because votes have been late since the group last had a leader.
-        self._vote_delay = 0.0
+        self._vote_delay, self._campaigned_at = 0.0, now
         self._connected, self._rank = connected, rank
         self._may_vote, self._check_new_leader = may_vote, check_new_leader
         self._challenge_at = now
@@ -461,8 +461,8 @@ class Group:
                 self._count_vote(peer, message.learner_generation > 0, now, output)
             elif message.is_granted and self.role is Role.PRE_CANDIDATE:
                 # A vote needs two fsyncs, so a slow disk could make every election time out.
-                seconds = self._timing.election_seconds
-                self._vote_delay = min(2 * self._vote_delay + seconds, _MAX_VOTE_DELAY_ELECTIONS * seconds)
+                limit = _MAX_VOTE_DELAY_ELECTIONS * self._timing.election_seconds
+                self._vote_delay = min(2 * (now - self._campaigned_at), limit)
         elif isinstance(message, TimeoutNow) and self.log.is_complete:
             self._campaign(now, output, is_leader_transfer=True)
 
@@ -499,6 +499,8 @@ class Group:
                 # This replica may have voted for another candidate in this term and lost the record of that vote.
                 log.save_hard_state(message.term, leader + 1)
             log.promote()
+            # An earlier challenge may have failed only because this replica's vote did not count.
+            self._challenge_at = -inf
         self._send(
             output, leader, HeartbeatResponse(message.term, message.round, log.learner_generation), log.hard_state_lsn
         )
@@ -557,7 +559,11 @@ class Group:
         # A deposed leader has the longest log, so it would often win again. It may if no other member does.
         shunned_until = self._leader_contact_at + _SHUNNED_ELECTIONS * self._timing.election_seconds
         is_shunned = message.is_pre_vote and now < shunned_until and self._is_outranked(peer)
-        is_considered = message.is_leader_transfer or ((is_challenge or not is_in_lease) and not is_shunned)
+        # A slow voter sends its vote and its pre-vote together, so a rival would depose each winner at once.
+        is_rival = message.is_pre_vote and self.role is Role.CANDIDATE and self._vote_delay > 0
+        is_considered = message.is_leader_transfer or (
+            (is_challenge or not is_in_lease) and not (is_shunned or is_rival)
+        )
         is_granted = is_considered and log.grant_vote(peer, message)
         if is_challenge and is_granted:
             # Two challengers would split the vote. If their requests have crossed, only one may yield, or neither wins.
@@ -621,7 +627,7 @@ class Group:
             self._abandon_election()
             return
         self._become_follower(now, None, output)
-        self.role, self._votes = Role.CANDIDATE, VoteTally(self._member_count)
+        self.role, self._votes, self._campaigned_at = Role.CANDIDATE, VoteTally(self._member_count), now
         request = RequestVote(
             log.term, log.last_index, log.term_at(log.last_index), is_leader_transfer=is_leader_transfer
         )

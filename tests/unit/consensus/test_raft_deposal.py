@@ -49,6 +49,16 @@ def test_follower_that_grants_a_challenge_postpones_its_own():
     assert (OTHER, CHALLENGE) in replica.wait(0.5)
 
 
+def test_learner_repeats_its_challenge_as_soon_as_it_is_a_voter():
+    replica = follower({LEADER: 1})
+    replica.group.log.demote()
+    replica.commit()
+    assert (OTHER, CHALLENGE) in replica.wait(0.3)
+    replica.hear(LEADER, Heartbeat(1, 2, 0, 0, replica.group.log.learner_generation))
+    replica.commit()
+    assert (OTHER, CHALLENGE) in replica.wait(0.01) + replica.commit()
+
+
 def test_challenger_does_not_yield_to_one_with_a_shorter_log():
     replica = follower({LEADER: 1}, me=OTHER)
     assert (0, CHALLENGE) in replica.wait(0.3)

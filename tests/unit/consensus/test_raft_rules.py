@@ -85,6 +85,48 @@ def test_election_does_not_time_out_before_the_requests_for_votes_are_sent() -> 
     assert candidate.group.leader_state is not None
 
 
+def candidate_after_a_late_vote(seconds):
+    candidate = Replica()
+    candidate.wait(3.0)
+    candidate.hear(1, VoteResponse(1, True, True))
+    candidate.commit()
+    candidate.wait(seconds)
+    candidate.hear(1, VoteResponse(1, True, False))
+    candidate.hear(1, VoteResponse(2, True, True))
+    candidate.commit()
+    return candidate
+
+
+@pytest.mark.parametrize("seconds", [2.1, 3.5, 5.0, 8.0])
+def test_second_election_waits_for_a_vote_that_is_as_late_as_the_first(seconds) -> None:
+    candidate = candidate_after_a_late_vote(seconds)
+    assert candidate.wait(seconds) == []
+    candidate.hear(1, VoteResponse(2, True, False))
+    assert candidate.group.leader_state is not None
+
+
+@pytest.mark.parametrize(("seconds", "is_granted"), [(3.0, False), (10.1, True)])
+def test_candidate_grants_no_pre_vote_while_it_expects_a_late_vote(seconds, is_granted) -> None:
+    candidate = candidate_after_a_late_vote(60.0)
+    candidate.wait(seconds)
+    ((_, response),) = candidate.hear(2, RequestVote(3, 0, 0, is_pre_vote=True))
+    assert response.is_granted == is_granted
+
+
+def test_candidate_that_expects_a_late_vote_still_votes_in_a_later_term() -> None:
+    candidate = candidate_after_a_late_vote(5.0)
+    candidate.hear(2, RequestVote(3, 0, 0))
+    assert candidate.commit() == [(2, VoteResponse(3, True, False))]
+
+
+def test_candidate_that_has_seen_no_late_vote_grants_a_pre_vote() -> None:
+    candidate = Replica()
+    candidate.wait(3.0)
+    candidate.hear(1, VoteResponse(1, True, True))
+    candidate.commit()
+    assert candidate.hear(2, RequestVote(2, 0, 0, is_pre_vote=True)) == [(2, VoteResponse(2, True, True))]
+
+
 def test_pre_vote_does_not_overtake_a_vote_in_an_open_election() -> None:
     replica = Replica()
     replica.hear(1, RequestVote(5, 0, 0))
