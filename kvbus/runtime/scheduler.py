@@ -96,7 +96,7 @@ class Scheduler:
         interval = self._intervals[job.name] = timedelta(seconds=job.every_seconds)
         elapsed_runs = max(0, (self._time.now() - self._origin) // interval)
         self._scheduler.add_job(
-            _on_loop(job.run),
+            self._on_loop(job.run),
             Every(job.every_seconds),
             id=job.name,
             name=job.name,
@@ -120,6 +120,16 @@ class Scheduler:
         self._scheduler.pause()
         self._scheduler.shutdown(wait=False)
 
+    def _on_loop(self, run: Callable[[], object]) -> Callable[[], Awaitable[None]]:
+        """Wrap a job in a coroutine. APScheduler would run a plain function in a thread, concurrently with the node."""
+
+        async def between_steps() -> None:
+            # A run that was submitted just before the stop would find the engine closed.
+            if not self._is_stopped:
+                run()
+
+        return between_steps
+
     def _on_job_error(self, event: Any) -> None:
         self.errors_total += 1
         self._log("job_failed", {"job": event.job_id, "error": repr(event.exception)})
@@ -128,12 +138,3 @@ class Scheduler:
         """Count missed runs. APScheduler coalesces them into one late run and does not report them as missed."""
         late = self._time.now() - event.scheduled_run_times[-1]
         self.missed_total += late // self._intervals[event.job_id]
-
-
-def _on_loop(run: Callable[[], object]) -> Callable[[], Awaitable[None]]:
-    """Wrap a job in a coroutine. APScheduler would run a plain function in a thread, concurrently with the node."""
-
-    async def between_steps() -> None:
-        run()
-
-    return between_steps

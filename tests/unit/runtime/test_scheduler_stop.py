@@ -42,3 +42,23 @@ def test_a_job_that_is_due_at_the_stop_is_not_reported_as_failed(caplog, turns):
 
 def test_a_memtable_that_fills_after_the_stop_causes_no_error(caplog):
     assert errors_around_a_stop(caplog, lambda _: asyncio.sleep(0), lambda scheduler: scheduler.run_now("flush")) == []
+
+
+@pytest.mark.parametrize("turns", range(4))
+def test_no_job_runs_after_the_stop_because_the_engine_may_be_closed(turns):
+    events = []
+
+    async def run():
+        scheduler = Scheduler([Job(name="flush", every_seconds=100, run=lambda: events.append("run"))], print)
+        scheduler.start()
+        await asyncio.sleep(0)
+        scheduler.run_now("flush")
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        scheduler.stop()
+        events.append("stop")
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    asyncio.run(run())
+    assert events[-1] == "stop"
