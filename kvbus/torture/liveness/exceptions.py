@@ -17,7 +17,9 @@ from kvbus.torture.liveness.clients import Attempt
 from kvbus.torture.liveness.draw import GRACE_SECONDS
 from kvbus.torture.swarm.losses import Losses
 
-_POLL_SECONDS, _PROMOTION_SECONDS, _SATURATED_SECONDS = 0.1, 1.0, 0.4
+_POLL_SECONDS, _PROMOTION_SECONDS = 0.1, 1.0
+_SATURATED_SECONDS = 0.5
+"""A shorter queue delays no probe until the next check, so the nodes cannot notice it."""
 _HANG_SECONDS = 1.0
 """A member hangs if an fsync blocks it for this long, because its followers then elect another leader."""
 _REMOTE_GROUP_SECONDS = 0.4
