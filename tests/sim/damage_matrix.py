@@ -253,6 +253,7 @@ class Image:
                 # The log held a whole Raft group, and only an operator may give that up.
                 world.change_members("admin.accept_loss", {})
                 wait_for(world, lambda: not world.processes[VICTIM].node.topology.lost_groups)
+                self._await_ready(world)
             assert world.client(VICTIM).put(b"new", b"value")
             return "lost log end"
         deadline = world.timeline.now + _REPAIR_SECONDS
