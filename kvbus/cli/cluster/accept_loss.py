@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from time import monotonic, sleep
 from typing import Annotated, cast
 
@@ -48,7 +49,8 @@ def accept_loss(
             with connected(cluster) as connection:
                 # The node refuses the request if it has found a loss that the operator has not seen.
                 reply = connection.client.admin("accept_loss", {"epoch": losses.report.epoch}, deadline_ms=_DEADLINE_MS)
-            obstacle = _wait_for_groups(cluster, cast("int", reply["epoch"]), timeout)
+            refused = losses.report.refused if losses.raft_keyspaces else ()
+            obstacle = _wait_for_groups(cluster, cast("int", reply["epoch"]), refused, timeout)
     restore = restore_command(losses)
     if output is Output.JSON:
         print_json({**losses.as_map(), "accepted": bool(descriptions), "done": not obstacle, "restore": restore})
@@ -88,8 +90,11 @@ def _confirm(losses: ClusterLosses) -> None:
         raise ConfigError("nothing was changed")
 
 
-def _wait_for_groups(cluster: ClusterOptions, epoch: int, timeout: float) -> str:
-    """Wait for a topology of at least ``epoch`` without lost data. After a timeout, return what is in the way."""
+def _wait_for_groups(cluster: ClusterOptions, epoch: int, partitions: Sequence[int], timeout: float) -> str:
+    """Wait for a topology of at least ``epoch`` without lost data, and for the Raft leaders of ``partitions``.
+
+    After a timeout, return what is in the way.
+    """
     deadline = monotonic() + timeout
     while True:
         try:
@@ -97,9 +102,12 @@ def _wait_for_groups(cluster: ClusterOptions, epoch: int, timeout: float) -> str
         except ClientError as error:
             obstacle = f"the cluster has stopped answering ({error.message}); run kvbus check"
         else:
-            if cast("int", survey.topology["epoch"]) >= epoch and not survey.losses.is_data_lost:
+            if cast("int", survey.topology["epoch"]) < epoch or survey.losses.is_data_lost:
+                obstacle = _obstacle(survey)
+            elif survey.led_partitions.issuperset(partitions):
                 return ""
-            obstacle = _obstacle(survey)
+            else:
+                obstacle = "some of the lost CP keys have no Raft leader yet; run kvbus check"
         if monotonic() >= deadline:
             return obstacle
         sleep(_POLL_SECONDS)

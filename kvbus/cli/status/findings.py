@@ -222,8 +222,7 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
     for name, keyspace in cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"]).items():
         capabilities = keyspace_capabilities(survey.hello, name)
         if capabilities.uses_raft_groups:
-            led = {partition for report in reports for partition in _led(report)}
-            refused = {"reads and writes": len(owners) - len(led.union(survey.losses.refused))}
+            refused = {"reads and writes": len(owners) - len(survey.led_partitions.union(survey.losses.refused))}
             reason = "no majority of their replicas has a leader"
             if survey.losses.is_data_lost:
                 # The other remedies give data up, and members must be stopped while their volumes are mounted.
@@ -252,16 +251,6 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
             if count:
                 which = "all" if count == len(owners) else "some"
                 yield Finding("keyspace", name, f"keyspace {name} rejects {operations} of {which} keys: {reason}")
-
-
-def _led(report: NodeReport) -> list[int]:
-    """Return the partitions that have a Raft leader, according to one node's report.
-
-    A leader that is a witness does not count, because a witness holds no data and cannot serve requests.
-    """
-    leaders = cast("Sequence[int | None]", report.topology.get("leaders", ()))
-    nodes = cast("Sequence[Mapping[str, object]]", report.topology["nodes"])
-    return [at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")]
 
 
 def _refused(

@@ -207,6 +207,16 @@ class Survey(NamedTuple):
     def losses(self) -> LossReport:
         return LossReport.from_reply(self.topology)
 
+    @property
+    def led_partitions(self) -> set[int]:
+        """The partitions for which a member knows a Raft leader. A witness does not count, because it has no data."""
+        led = set[int]()
+        for topology in [report.topology for report in self.reports.values() if report.stats]:
+            leaders = cast("Sequence[int | None]", topology.get("leaders", ()))
+            nodes = cast("Sequence[Mapping[str, object]]", topology["nodes"])
+            led |= {at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")}
+        return led
+
 
 def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
     """Query all members, including those that the first node does not know about."""

@@ -170,6 +170,13 @@ def test_accept_loss_sends_the_epoch_that_it_has_shown_and_waits_for_the_groups(
     }
 
 
+@pytest.mark.parametrize("partition", range(8))
+def test_accept_loss_is_done_only_when_the_lost_groups_have_leaders(run, partition):
+    result, _ = run(survey_with(LOST), survey_with(ENDED, leaderless=[partition]), options=("--yes", "--timeout", "0"))
+    was_lost = partition in (2, 3, 6, 7)
+    assert (result.exit_code, "have no Raft leader yet" in result.stderr) == (int(was_lost), was_lost)
+
+
 def test_accept_loss_names_the_members_that_a_group_waits_for(run):
     result, _ = run(survey_with(LOST, silent=["n3"]), options=("--yes", "--timeout", "0"))
     assert result.exit_code == 1
