@@ -528,7 +528,7 @@ class Node:
             return False
         complete = [name for name in self.modes if not self._is_incomplete(name)]
         self._rebuilt_lsns = {name: self._rebuilt_lsns.get(name, self.engine.applied_lsn) for name in complete}
-        return not any(map(self.mode_lacks_data, self.modes)) and self._membership.loss_monitor.may_end_rebuild()
+        return not self.lacks_data() and self._membership.loss_monitor.may_end_rebuild()
 
     @property
     def starting(self) -> bool:
@@ -597,9 +597,8 @@ class Node:
 
     def lacks_data(self) -> bool:
         """Return whether this node has yet to receive data that it should have."""
-        # A rebuild includes the Raft logs of former keyspaces, because their indexes keep revisions from repeating.
-        former = self.topology.state.former_modes() if self._readiness.is_rebuilding else []
-        return any(map(self.mode_lacks_data, dict.fromkeys(self._modes_in_use() + former)))
+        # A rebuild includes the Raft logs without a keyspace, because their indexes keep revisions from repeating.
+        return any(map(self.mode_lacks_data, self.modes if self._readiness.is_rebuilding else self._modes_in_use()))
 
     def mode_lacks_data(self, mode: str) -> bool:
         """Return whether this node has yet to receive data of ``mode``, or to make its rebuilt data durable."""

@@ -1,4 +1,6 @@
-"""Raft groups without a keyspace affect neither readiness nor watches."""
+"""Raft groups without a keyspace affect neither watches nor the readiness of a node that has its data."""
+
+from itertools import permutations
 
 import pytest
 
@@ -85,6 +87,17 @@ def test_revisions_keep_growing_if_each_directory_is_emptied_as_soon_as_the_prev
         empty(world, name)
     switch(world)
     assert world.client().put(b"k", b"v").rev > max(revisions)
+
+
+@pytest.mark.parametrize("names", list(permutations(("n1", "n2", "n3"))), ids="-".join)
+def test_no_loss_is_recorded_if_each_directory_is_emptied_as_soon_as_the_previous_node_is_ready(names):
+    world = after_failed_switch()
+    world.start("n3")
+    wait_for(world, world.processes["n3"].node.is_ready)
+    for name in names:
+        empty(world, name)
+    world.timeline.run(5)
+    assert not world.topology.state.losses.epoch
 
 
 def test_switch_waits_for_the_groups_of_a_keyspace_that_was_just_added():
