@@ -177,6 +177,13 @@ def test_accept_loss_is_done_only_when_the_lost_groups_have_leaders(run, partiti
     assert (result.exit_code, "have no Raft leader yet" in result.stderr) == (int(was_lost), was_lost)
 
 
+def test_accept_loss_waits_for_no_leader_without_a_cp_keyspace(run):
+    hello = {"cluster": "kv", "keyspaces": {"default": AP}}
+    surveys = survey_with(LOST), survey_with(ENDED, leaderless=range(8))
+    result, requests = run(*[each._replace(hello=hello) for each in surveys], options=("--yes", "--timeout", "0"))
+    assert (result.exit_code, requests) == (0, [("accept_loss", {"epoch": 4})])
+
+
 def test_accept_loss_names_the_members_that_a_group_waits_for(run):
     result, _ = run(survey_with(LOST, silent=["n3"]), options=("--yes", "--timeout", "0"))
     assert result.exit_code == 1
