@@ -57,6 +57,11 @@ def test_interrupted_run_prints_its_table_and_resumes(run):
     assert run()[:2] == (0, ["second", "third"])
 
 
+def test_step_that_another_run_has_passed_meanwhile_counts_as_passed(run):
+    outcome = run(second="bash checks third > /dev/null")
+    assert outcome == (0, ["first", "second"], ["passed", "passed", "passed earlier"])
+
+
 def test_results_count_only_for_the_same_source(run, tmp_path):
     run("first")
     for change in (lambda: (tmp_path / "new").write_text("1"), lambda: (tmp_path / "new").write_text("2"), commit):
