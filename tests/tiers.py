@@ -104,6 +104,7 @@ _NIGHTLY = (
     "sim/cp/test_large_groups.py",
     "sim/cp/test_leader_hints.py",
     "sim/cp/test_snapshots_under_load.py",
+    "sim/cp/test_starved_restarts.py",
     "sim/disks/test_disk_reserve.py",
     "sim/disks/test_slow_disks.py",
     "sim/gateway/test_redis_commands.py",
