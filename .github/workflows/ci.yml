@@ -78,7 +78,7 @@ jobs:
   nightly:
     if: github.event.schedule == '17 2 * * *' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 300
     container: *debian
     steps:
       - uses: actions/checkout@v7
