@@ -63,6 +63,7 @@ _NIGHTLY = (
     "sim/torture/test_campaign.py",
     "sim/torture/test_cp_campaign.py",
     "sim/torture/test_saved_plans.py",
+    "sim/cluster/test_routine_procedures.py",
     "sim/disks/test_damage_matrix.py",
     "sim/disks/test_full_disk_matrix.py",
     "sim/disks/test_lost_data_in_moves.py",

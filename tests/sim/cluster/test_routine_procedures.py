@@ -1,0 +1,13 @@
+"""Sequences of routine procedures finish unattended, keep every write and report no loss."""
+
+import pytest
+
+from tests.sim.routine_procedures import failure_of
+
+# These seeds replace disks in quick succession or beside a dead member, or let a witness lead a sole owner.
+RARE_SEEDS = [47, 73, 131, 145, 152, 165, 208, 256, 262]
+
+
+@pytest.mark.parametrize("seed", [*range(1, 31), *RARE_SEEDS])
+def test_routine_procedures_trip_no_guard(seed):
+    assert failure_of(seed) == ""
