@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvbus.core.keyspace import Keyspace
+from tests.sim.operated_cluster import OperatedCluster
 from tests.sim.worlds import settled_world
 
 
@@ -38,3 +39,16 @@ def test_leader_that_stops_under_writes_transfers_leadership_and_all_writes_succ
     world.timeline.run(9)
     assert set(outcomes) == {"ok"}
     assert len(outcomes) == asked[0] > 1_000
+
+
+def test_witness_hands_a_group_to_its_only_owner():
+    cluster = OperatedCluster("east=1,west=1,north=witness", {"default": "cp"})
+    cluster.await_ready()
+    cluster.world.kill("n2")
+    assert not cluster.admin("leave", name="n2", lost=True)
+    cluster.await_rebalance()
+    cluster.world.kill("n1")
+    cluster.run(5)
+    cluster.world.start("n1")
+    cluster.run(10)
+    assert [cluster.node(name).stats()["cp_leaders"] for name in ("n1", "n3")] == [4, 0]

@@ -157,8 +157,8 @@ class LeaderTransfer:
     def transfer_all(self, now: float, output: Output) -> int:
         """Start transferring all leaderships to other members, and return how many are left to transfer."""
         # A sole owner has nobody to transfer to, so its stop must not wait for that.
-        owners = self._topology.raft_owners
-        led = [each for each in self._groups.values() if each.role is Role.LEADER and len(owners[each.group_id]) > 1]
+        owners, alone = self._topology.raft_owners, (self._me,)
+        led = [each for each in self._groups.values() if each.role is Role.LEADER and owners[each.group_id] != alone]
         for group in led:
             self.transfer(group, now, output)
         return len(led)
