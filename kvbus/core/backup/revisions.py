@@ -1,15 +1,30 @@
-"""The rule that keeps a restored CP keyspace from repeating revisions, which clients use as fencing tokens."""
+"""The rules that keep a CP keyspace from repeating revisions, which clients use as fencing tokens."""
 
 REVISION_GAP = 1 << 40
 """The assumed maximum number of revisions that a cluster issues after its last backup."""
+_LOSSES_GAP = 64 * REVISION_GAP
+"""The revisions that a cluster may have skipped after a backup or a snapshot, in up to 64 decisions about lost data."""
+
+
+def rev_base_after_loss(rev_base: int, now_ms: int) -> int:
+    """Return a ``rev_base`` above every revision that a Raft group may have issued before it lost its log."""
+    return max(now_ms * 1000, rev_base + REVISION_GAP)
 
 
 def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
-    """Return a ``rev_base`` above every revision that clients may still hold.
+    """Return a ``rev_base`` above every revision that clients may still hold when a backup is restored.
 
     ``highest`` is the highest revision that is recorded in the backup or in the target keyspace. Clients may hold even
     higher revisions if the same backup was restored before, into a cluster that has since been lost. The result
     therefore also grows by one every microsecond, which is faster than a Raft log grows. It stays below 2^53, so that
     JavaScript clients can represent it exactly.
     """
-    return max(now_ms * 1000, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
+    return max(now_ms * 1000 + _LOSSES_GAP, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
+
+
+def rev_base_after_adoption(rev_base: int, taken_after_ms: int, now_ms: int) -> int:
+    """Return a ``rev_base`` above every revision since the snapshots, which know nothing of later losses.
+
+    A long series of adoptions would use up the integers below 2^53, so the margin for those losses ends at 2^52.
+    """
+    return next_rev_base(rev_base + (_LOSSES_GAP if rev_base < 1 << 52 else 0), taken_after_ms, now_ms)

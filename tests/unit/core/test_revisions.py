@@ -1,0 +1,52 @@
+"""A cluster that goes back in time issues higher revisions than it has issued since."""
+
+import pytest
+
+from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base, rev_base_after_loss
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology import Topology
+from kvbus.core.topology.changes import finish_adoption, set_keyspace
+from tests.unit.core.members import member
+
+NOW_MS, HOUR_MS = 1_800_000_000_000, 3_600_000
+FIRST = set_keyspace(
+    Topology.first(members=[member("n1")], partitions=1, replicas=1).state, Keyspace(name="bank", mode="cp")
+)
+
+
+def adopt(document, now_ms):
+    return finish_adoption(document, f"lineage {now_ms}", document.keyspaces, now_ms)
+
+
+def base_of(document):
+    return document.keyspaces[0].rev_base
+
+
+def highest_after_losses(rev_base):
+    for _ in range(64):
+        rev_base, earlier = rev_base_after_loss(rev_base, NOW_MS), rev_base
+        assert rev_base >= earlier + REVISION_GAP
+    return rev_base + REVISION_GAP
+
+
+@pytest.mark.parametrize("snapshot", [FIRST, adopt(FIRST, NOW_MS - HOUR_MS)], ids=["new", "adopted"])
+def test_adoption_exceeds_64_decisions_about_lost_data(snapshot):
+    assert base_of(adopt(snapshot, NOW_MS + HOUR_MS)) > highest_after_losses(base_of(snapshot))
+
+
+@pytest.mark.parametrize("snapshot", [FIRST, adopt(FIRST, NOW_MS - HOUR_MS)], ids=["new", "adopted"])
+def test_second_adoption_of_the_same_snapshots_exceeds_the_first(snapshot):
+    first, second = (base_of(adopt(snapshot, now_ms)) for now_ms in (NOW_MS, NOW_MS + HOUR_MS))
+    assert second - first == HOUR_MS * 1000
+
+
+def test_restore_into_a_new_cluster_exceeds_the_losses_and_an_adoption_since_the_backup():
+    restored = next_rev_base(7, NOW_MS - HOUR_MS, NOW_MS + HOUR_MS)
+    assert restored > max(highest_after_losses(0), base_of(adopt(FIRST, NOW_MS)))
+
+
+def test_revisions_stay_exact_in_javascript_after_a_thousand_adoptions():
+    document = FIRST
+    for hours in range(1000):
+        document = adopt(document, NOW_MS + hours * HOUR_MS)
+    assert base_of(document) < 1 << 53
