@@ -3,6 +3,8 @@
 A connected member does not necessarily have its data, because its data directory may have been emptied or restored. The
 node that proposes the removal therefore asks each member whether its replicas are complete. It checks these *reports*
 against the topology document from which the members would be removed.
+
+``--force`` changes only what follows from the answer. The removal then goes ahead, and the topology records the loss.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from kvbus.cluster.loss_rules import DirectoryReport
+from kvbus.cluster.loss_rules import DirectoryReport, holders, with_accepted_loss
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
@@ -101,7 +103,7 @@ def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False
 
 
 class ForceRemoval:
-    """The check of one ``kvbus leave --lost`` request that was sent without ``--force``.
+    """The check of one ``kvbus leave --lost`` request.
 
     ``query_id`` is the id that the members' reports for this request carry.
     """
@@ -114,6 +116,8 @@ class ForceRemoval:
         modes: Mapping[str, Mode],
         *,
         raft_mode: Callable[[Document], str | None],
+        has_leaderless_keyspaces: Callable[[], bool],
+        is_forced: bool,
         query_id: int,
         now: float,
         deadline: float,
@@ -122,7 +126,8 @@ class ForceRemoval:
         self._topology = topology
         self._links = links
         self._modes = modes
-        self._raft_mode = raft_mode
+        self._raft_mode, self._has_leaderless_keyspaces = raft_mode, has_leaderless_keyspaces
+        self._is_forced = is_forced
         self.query_id = query_id
         self.poll_at = self._now = now
         self._max_wait_seconds = min(_MAX_WAIT_SECONDS, (deadline - now) / 2)
@@ -156,8 +161,9 @@ class ForceRemoval:
             NoQuorum: Writes may be lost, and too few members are reachable to decide any membership change.
         """
         after = self._remove(document)
-        if after is document:
-            return document
+        if after is document or (self._is_forced and not self._has_leaderless_keyspaces()):
+            # A Raft group records its own loss, once it knows whether it has had one.
+            return after
         if document.epoch != self._epoch:
             self._epoch, self._check_started_at = document.epoch, self._now
         reports = {
@@ -169,31 +175,43 @@ class ForceRemoval:
         reachable = self._links.reachable()
         if may_wait and mask_of(after.current_members()) & reachable & ~mask_of(list(reports)):
             return None
-        unverified = _rebuilding_owners(document, after, reports)
+        outnumbered = _outnumbered_owners(document, after, reports) if self._has_leaderless_keyspaces() else 0
+        if self._is_forced:
+            return with_accepted_loss(after) if outnumbered else after
+        unverified = 0
         if self._raft_mode(document) is not None:
             for group_number in dict.fromkeys(self._topology.raft_group_of):
                 unverified |= _unverified_replicas(document, after, group_number, reports, reachable)
-        if not unverified:
+        if not (outnumbered or unverified):
             return after
         if may_wait:
             return None
-        raise _unsafe_removal_error(document, after, unverified, reachable)
+        raise _unsafe_removal_error(document, after, outnumbered, unverified, reachable)
 
 
-def _rebuilding_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> NodeMask:
-    """Return the AP owners whose rebuild makes the removal unsafe.
+def _outnumbered_owners(document: Document, after: Document, reports: Mapping[NodeIndex, Report]) -> NodeMask:
+    """Return 0 if every majority of an AP partition's owners keeps a complete replica after the removal.
 
-    The removal is unsafe if a majority of a partition's owners are either removed or being rebuilt. An acknowledged
-    write may have reached only those owners.
+    An acknowledged write may otherwise have reached only replicas that are removed or are being rebuilt. The result
+    then has the remaining owners that may lack it.
     """
     remaining = mask_of(after.current_members())
     removed = mask_of(document.current_members()) & ~remaining
     rebuilding = remaining & mask_of([member for member, report in reports.items() if report.is_rebuilding])
-    unverified = 0
-    for owners in map(mask_of, document.owners):
-        if owners & removed and (owners & (rebuilding | ~remaining)).bit_count() >= majority(owners):
-            unverified |= owners & rebuilding
-    return unverified
+    outnumbered = 0
+    for partition, owners in enumerate(map(mask_of, document.owners)):
+        if not mask_of(holders(document, partition)) & removed:
+            continue
+        incomplete, replica_sets = rebuilding | ~remaining, [owners]
+        if (move := document.moves.get(partition)) is not None:
+            if move.source is None and move.epoch <= document.grown:
+                # An added replica replaces none, but the earlier writes have reached only the other owners.
+                replica_sets.append(owners & ~(1 << move.target))
+            elif move.source is None or removed >> move.source & 1:
+                incomplete |= 1 << move.target
+        if any((each & incomplete).bit_count() >= majority(each) for each in replica_sets):
+            outnumbered |= owners & rebuilding or owners & remaining or owners
+    return outnumbered
 
 
 def _unverified_replicas(
@@ -256,7 +274,7 @@ def _up_to_date_replicas(states: Mapping[NodeIndex, ReplicaState]) -> NodeMask:
 
 
 def _unsafe_removal_error(
-    document: Document, after: Document, unverified: NodeMask, reachable: NodeMask
+    document: Document, after: Document, outnumbered: NodeMask, unverified: NodeMask, reachable: NodeMask
 ) -> ClientError:
     def names(mask: NodeMask) -> str:
         return ", ".join(entry.member.name for node, entry in enumerate(document.entries) if mask >> node & 1)
@@ -268,9 +286,10 @@ def _unsafe_removal_error(
         return NoQuorum(f"{message}; {SALVAGE_ADVICE}", details={"required": required, "alive": alive})
     running = mask_of(document.current_members()) & ~mask_of(after.current_members()) & reachable
     # A leader with a narrow link can keep its followers behind for as long as it runs.
-    stop_first = f"stop {names(running)}, " if running else ""
+    stop_first = f"stop {names(running)}, " if running and unverified else ""
     return BadRequest(
-        f"the remaining members may lack acknowledged writes, because the replicas on {names(unverified)} are not "
-        f"known to be complete; {stop_first}start every other member that still has its data, upgrade those on an "
-        "earlier version, and ask again when they are ready. To continue without such writes: --force"
+        f"the remaining members may lack acknowledged writes, because the replicas on "
+        f"{names(outnumbered | unverified)} are not known to be complete; {stop_first}start every other member that "
+        "still has its data, upgrade those on an earlier version, and remove one member at a time when they are ready. "
+        "To continue without such writes: --force"
     )

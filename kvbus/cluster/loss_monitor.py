@@ -6,7 +6,7 @@ decided, so the node that receives an operator's consent knows the directories t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
@@ -119,7 +119,7 @@ class LossMonitor:
             remains.has_lost or self._is_lost(group) or (remains.is_learner and losses.consents)
             for group, remains in report.groups.items()
         )
-        has_lost_partitions = self._me in losses.emptied or (report.has_lost and self._has_leaderless_keyspaces())
+        has_lost_partitions = self._me in losses.emptied or (report.has_lost and self.has_leaderless_keyspaces())
         is_needed = has_waiting_replica or has_lost_partitions or self._readiness.is_adopting()
         return is_needed and self._is_supported()
 
@@ -165,8 +165,12 @@ class LossMonitor:
         replicas = {node: reports[node] for node in members if node in reports and group in reports[node].groups}
         return GroupEvidence(group, self._topology.state.losses, replicas, len(members))
 
-    def _has_leaderless_keyspaces(self) -> bool:
-        return any(not self._capabilities[each.mode].uses_raft_groups for each in self._keyspaces.values())
+    def has_leaderless_keyspaces(self) -> bool:
+        """Return whether a keyspace keeps its data in partitions without Raft groups, as an AP keyspace does."""
+        return bool(self._leaderless_keyspaces())
+
+    def _leaderless_keyspaces(self) -> list[str]:
+        return [name for name, each in self._keyspaces.items() if not self._capabilities[each.mode].uses_raft_groups]
 
     def _raft_keyspaces(self) -> list[Keyspace]:
         return [each for each in self._keyspaces.values() if self._capabilities[each.mode].uses_rev_base]
@@ -193,18 +197,38 @@ class LossMonitor:
 
     def may_end_rebuild(self) -> bool:
         """Return whether every partition that this node has lost has a majority elsewhere, or is on record."""
-        if not (self._has_lost() and self._has_leaderless_keyspaces() and self._is_supported()):
+        if not (self._has_lost() and self.has_leaderless_keyspaces() and self._is_supported()):
             return True
         self._account_for_partitions()
-        return all(each in self._accounted for each, owners in enumerate(self._topology.owners) if self._me in owners)
+        return not self._open_partitions()
+
+    def has_unrecorded_loss(self) -> bool:
+        """Return whether the end of the rebuild waits for the record of a loss, which may need absent members."""
+        if self.may_end_rebuild():
+            return False
+        document, reports = self._topology.state, self._latest_reports()
+        return any(loss_rules.shows_loss(document, each, reports) for each in self._open_partitions())
+
+    def movable(self, partitions: Sequence[int]) -> list[int]:
+        """Return those of the copied ``partitions`` that this node can take over without hiding a loss."""
+        if not (self.has_leaderless_keyspaces() and self._is_supported()):
+            return list(partitions)
+        document, reports, diverged = self._topology.state, self._latest_reports(), self._links.diverged_peers
+        return [each for each in partitions if loss_rules.may_take_over(document, each, self._me, reports, diverged)]
+
+    def _open_partitions(self) -> list[int]:
+        """Return this node's partitions whose loss it may not forget yet."""
+        rows = enumerate(self._topology.owners)
+        return [partition for partition, owners in rows if self._me in owners and partition not in self._accounted]
+
+    def _latest_reports(self) -> dict[NodeIndex, DirectoryReport]:
+        return {peer: report for peer, (_, report) in self._reports.items()} | {self._me: self.report()}
 
     def _account_for_partitions(self) -> None:
         """Note the partitions that need no further evidence, because a member may fail later during a long rebuild."""
-        reports = {peer: report for peer, (_, report) in self._reports.items()} | {self._me: self.report()}
-        document, diverged = self._topology.state, self._links.diverged_peers
-        for partition, owners in enumerate(document.owners):
-            is_open = self._me in owners and partition not in self._accounted
-            if is_open and loss_rules.is_accounted_for(document, partition, self._me, reports, diverged):
+        document, reports, diverged = self._topology.state, self._latest_reports(), self._links.diverged_peers
+        for partition in self._open_partitions():
+            if loss_rules.is_accounted_for(document, partition, self._me, reports, diverged):
                 self._accounted.add(partition)
 
     # ── documents ──
@@ -214,7 +238,7 @@ class LossMonitor:
         if document.epoch != self._topology.epoch or self._readiness.is_adopting():
             return document
         reports, losses = self._current_reports(self.report()), document.losses
-        if self._has_leaderless_keyspaces() or losses.partitions:
+        if self.has_leaderless_keyspaces() or losses.partitions:
             losses = loss_rules.with_emptied_partitions(document, reports)
         raft_keyspaces = self._raft_keyspaces()
         witnesses = [node for node in document.current_members() if document.entries[node].member.witness]
@@ -253,6 +277,23 @@ class LossMonitor:
         if not partitions or loss_rules.has_consent(losses, partitions, directory_ids):
             return document
         return loss_rules.with_consent(document.next(), partitions, directory_ids)
+
+    def spare_volumes(self, change: Callable[[Document], Document], document: Document) -> Document:
+        """Apply an operator's change, unless the volumes of lost data would be of no use afterwards.
+
+        Raises:
+            BadRequest: The change decommissions a member whose volume is awaited, or advances the switch of a keyspace
+                that reports its lost keys as absent. A lost Raft group refuses the reads of a switch by itself.
+        """
+        after, losses = change(document), document.losses
+        remedy = "mount the missing volumes again, or give their data up with kvbus accept-loss; nothing was changed"
+        for node in losses.awaited_members():
+            if after.entries[node].is_leaving and not document.entries[node].is_leaving:
+                name = after.entries[node].member.name
+                raise BadRequest(f"data is lost, and the volume of {name} could not return once it has left; {remedy}")
+        if losses.partitions and (name := _switched_keyspace(document, after)) in self._leaderless_keyspaces():
+            raise BadRequest(f"data of {name} is lost, and a switch of modes would make that permanent; {remedy}")
+        return after
 
     def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
         """Apply a removal with ``--force``, which is a consent to the losses of the removed members' partitions."""
@@ -295,6 +336,13 @@ class LossMonitor:
         return sorted({ids[node] for ids in recorded for node in ids if node not in reporting})
 
 
+def _switched_keyspace(before: Document, after: Document) -> str | None:
+    """Return the keyspace whose switch of modes ``after`` begins or commits."""
+    if before.switch is None:
+        return after.switch.target.name if after.switch else None
+    return before.switch.target.name if before.switch.target in after.keyspaces else None
+
+
 def trace_losses(before: Document, after: Document, out: Effects) -> None:
     """Log the losses that ``after`` adds or ends."""
 
@@ -307,8 +355,7 @@ def trace_losses(before: Document, after: Document, out: Effects) -> None:
     old, new = before.losses, after.losses
     groups, partitions = lost(new)
     if not ({*groups} <= {*lost(old)[0]} and new.partitions <= old.partitions):
-        nodes = [*new.emptied, *(node for group in groups for node in new.groups[group].directories)]
-        out.trace("data_lost", groups=groups, partitions=len(partitions), members=names(nodes))
+        out.trace("data_lost", groups=groups, partitions=len(partitions), members=names(new.awaited_members()))
     elif any(lost(old)) and not (groups or partitions):
         out.trace("data_loss_ended")
     incomplete = [group for group in new.groups_with(Outcome.INCOMPLETE) if new.groups[group].epoch > before.epoch]

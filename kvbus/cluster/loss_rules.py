@@ -28,11 +28,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from kvbus.core.backup.revisions import next_rev_base
+from kvbus.core.backup.revisions import rev_base_after_loss
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.quorum import mask_of
 from kvbus.core.remains import Remains
-from kvbus.core.topology.changes import set_keyspace
+from kvbus.core.topology.changes import set_keyspace, source_of
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.features import DATA_LOSS
 from kvbus.core.topology.losses import Consent, GroupLoss, Losses, LostDirectories, Outcome
@@ -103,7 +103,10 @@ class GroupEvidence:
         previous = self.losses.groups.get(self.group)
         kept = self._newest_usable_position(witnesses)
         outcome = self._outcome(previous, kept, witnesses)
-        if outcome in (Outcome.LOST, Outcome.INCOMPLETE) and (self._consent() is not None or not has_keyspaces):
+        # A group without keyspaces lacks no write that a client could miss. If it has no data left, it still waits,
+        # because the volumes with the other keyspaces' data could not rejoin a group that had started again.
+        is_harmless = outcome is Outcome.INCOMPLETE and not has_keyspaces
+        if is_harmless or (outcome in (Outcome.LOST, Outcome.INCOMPLETE) and self._consent() is not None):
             outcome = Outcome.ACCEPTED
         if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
             return None
@@ -253,26 +256,52 @@ def is_accounted_for(document: Document, partition: int, node: NodeIndex, report
     )
 
 
+def may_take_over(document: Document, partition: int, target: NodeIndex, reports: Reports, diverged: NodeMask) -> bool:
+    """Return whether ``target`` may become an owner of a partition without a Raft group.
+
+    The new replica counts as intact even if it was copied from an emptied one, so that loss must be on record first.
+    """
+    if partition in document.losses.partitions and target in document.losses.emptied:
+        # The target's own volume lacks the partition, but its return would seem to have brought the partition back.
+        return False
+    if (source := source_of(document, partition, target)) is None:
+        return True
+    if source not in reports:
+        return False
+    return not reports[source].has_lost or is_accounted_for(document, partition, source, reports, diverged)
+
+
+def shows_loss(document: Document, partition: int, reports: Reports) -> bool:
+    """Return whether the reports prove that a majority of a partition without a Raft group has lost data."""
+    return _has_lost_majority(document, partition, lambda each: each in reports and reports[each].has_lost)
+
+
 def with_emptied_partitions(document: Document, reports: Reports) -> Losses:
     """Add the partitions whose owners have lost data to the losses, and remove those whose volumes are back."""
     losses, found = document.losses, _newly_lost(document, reports)
     emptied = {node: report.directory_id for node, report in reports.items() if report.is_emptied}
 
     def is_back(node: NodeIndex) -> bool:
-        report = reports.get(node)
-        if report is None or report.has_lost or node not in losses.emptied:
+        if (report := reports.get(node)) is None or report.has_lost:
             return False
         # Only another volume has another voter id.
         return losses.emptied[node].partition("/")[0] != report.directory_id.partition("/")[0]
 
-    lost = [each for each in sorted(losses.partitions) if not all(map(is_back, holders(document, each)))]
-    lost += [each for each in found if all(node in emptied for node in holders(document, each))]
+    def has_returned(partition: int) -> bool:
+        nodes = _volume_holders(document, losses.emptied, partition)
+        return bool(nodes) and all(map(is_back, nodes))
+
+    newly_emptied = [each for each in found if all(node in emptied for node in holders(document, each))]
+    lost = [each for each in sorted(losses.partitions) if not has_returned(each)] + newly_emptied
+    # A member that has received a lost partition since the loss has no volume to bring back.
+    directories = {node: emptied.get(node, directory_id) for node, directory_id in losses.emptied.items()}
+    directories |= _among_holders(emptied, document, newly_emptied)
     weakened = [each for each in found if each not in lost]
     outdated = {node: report.directory_id for node, report in reports.items() if report.has_lost}
     return replace(
         losses,
         partitions=frozenset(lost),
-        emptied=_among_holders({**losses.emptied, **emptied}, document, lost),
+        emptied=_awaited(directories, document, lost),
         weakened=losses.weakened.union(weakened),
         weakened_by={**losses.weakened_by, **_among_holders(outdated, document, weakened)},
         epoch=document.epoch + 1 if found else losses.epoch,
@@ -296,6 +325,22 @@ def _newly_lost(document: Document, reports: Reports) -> list[int]:
     return found
 
 
+def _volume_holders(document: Document, emptied: LostDirectories, partition: int) -> list[NodeIndex]:
+    """Return the ``emptied`` members whose volumes may have a lost partition.
+
+    The topology does not record a partition's earlier owners. Once a replica has moved, any of the volumes may have it.
+    """
+    nodes = holders(document, partition)
+    if all(node in emptied for node in nodes):
+        return nodes
+    return [node for node in emptied if not document.entries[node].is_gone]
+
+
+def _awaited(emptied: LostDirectories, document: Document, partitions: Iterable[int]) -> LostDirectories:
+    """Return the ``emptied`` directories of the members whose volumes the lost ``partitions`` wait for."""
+    return {node: emptied[node] for each in partitions for node in _volume_holders(document, emptied, each)}
+
+
 def _among_holders(directories: LostDirectories, document: Document, partitions: Iterable[int]) -> LostDirectories:
     nodes = mask_of([node for partition in partitions for node in holders(document, partition)])
     return {node: directory_id for node, directory_id in directories.items() if nodes >> node & 1}
@@ -308,7 +353,7 @@ def record(document: Document, losses: Losses, raised: Iterable[Keyspace], now_m
     """
     after = document
     for keyspace in raised:
-        rev_base = next_rev_base(keyspace.rev_base, now_ms, now_ms)
+        rev_base = rev_base_after_loss(keyspace.rev_base, now_ms)
         after = set_keyspace(after.without_switch(), replace(keyspace, rev_base=rev_base))
     return _with_losses(replace(after, epoch=Epoch(document.epoch + 1)), losses)
 
@@ -329,13 +374,21 @@ def with_consent(
         losses,
         groups=groups,
         partitions=lost,
-        emptied=_among_holders(losses.emptied, document, lost),
+        emptied=_awaited(losses.emptied, document, lost),
         weakened=weakened,
         weakened_by=losses.weakened_by if weakened else {},
         unused=losses.unused - consent.partitions,
         consents=(*losses.consents, consent)[-_MAX_CONSENTS:],
     )
     return _with_losses(document, accepted)
+
+
+def with_accepted_loss(document: Document) -> Document:
+    """Return ``document`` with a loss that its consent has caused. It is not reported, but earlier backups stay."""
+    if DATA_LOSS not in document.features:
+        # A member could not read the record, so the document has no consent either.
+        return document
+    return replace(document, losses=replace(document.losses, epoch=document.epoch))
 
 
 def with_unused_groups(document: Document) -> Document:

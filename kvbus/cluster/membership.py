@@ -23,7 +23,7 @@ from kvbus.cluster.change_requests import KEYSPACE_OPERATIONS, ChangeRequests
 from kvbus.cluster.departure import Departure, Stage
 from kvbus.cluster.force_remove import QUERY, REPORT, ForceRemoval, Report, decode_report, local_report, query_frame
 from kvbus.cluster.gossip import GOSSIP_JOB
-from kvbus.cluster.growth import adds_replica, keeps_quorums
+from kvbus.cluster.growth import keeps_quorums
 from kvbus.cluster.loss_monitor import LossMonitor, trace_losses
 from kvbus.cluster.paxos import (
     ACCEPT,
@@ -41,7 +41,7 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.request import Call
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import changes
-from kvbus.core.topology.document import Document, decode_document
+from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
 from kvbus.core.topology.features import RAISE_REPLICAS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Overloaded, PeerProtocolError, Unsupported
@@ -126,7 +126,7 @@ class Membership:
         self.loss_monitor = loss_monitor
         self._readiness, self._peer_supports = readiness, context.peer_supports
         self._engine, self._reserve = context.engine, reserve_of(context.engine)
-        # The latest report of each peer. The node asks for reports while it is about to add a replica to a partition.
+        # The latest report of each peer. The node asks for reports while it is about to take a replica over.
         self._reports: dict[NodeIndex, Report] = {}
         # The peers that have not answered the latest query. They may have failed since their previous report.
         self._awaited_reports: NodeMask = 0
@@ -251,13 +251,15 @@ class Membership:
             self._completed.append((call, self._paxos.state.document))
             return
         apply: Callable[[Document], Document | None] = requested
-        if fields.get("lost") is True and fields.get("force") is not True:
+        if fields.get("lost") is True:
             removal = self._force_removals[call] = ForceRemoval(
                 requested,
                 self._topology,
                 self._links,
                 self._modes,
                 raft_mode=self._change_requests.raft_mode,
+                has_leaderless_keyspaces=self.loss_monitor.has_leaderless_keyspaces,
+                is_forced=fields.get("force") is True,
                 query_id=self._rng.getrandbits(48),
                 now=now,
                 deadline=deadline,
@@ -288,7 +290,7 @@ class Membership:
             return partial(self.loss_monitor.accept, seen_epoch)
         change = self._change_requests.parse(op, fields)
         if fields.get("lost") is not True:
-            return change
+            return change if fields.get("preview") is True else partial(self.loss_monitor.spare_volumes, change)
         is_forced = fields.get("force") is True
         return partial(self.loss_monitor.force_remove if is_forced else self.loss_monitor.remove_safely, change)
 
@@ -314,12 +316,12 @@ class Membership:
         is_only_one_unreachable = len(voter_ids) == len(document.current_members()) - 1
         return (
             is_only_one_unreachable
-            and self._is_returning_voter(join)
+            and self._is_returning_member(join)
             and not document.is_decided_by(voter_ids, join(document))
         )
 
-    def _is_returning_voter(self, join: Callable[[Document], Document]) -> bool:
-        """Return whether a join only gives an unreachable voter a new voter id.
+    def _is_returning_member(self, join: Callable[[Document], Document]) -> bool:
+        """Return whether a join only gives an unreachable member a new voter id.
 
         The result is False unless all reachable members have this node's document.
         """
@@ -330,10 +332,12 @@ class Membership:
             # The proposal reports the error.
             return False
         peers = [node for node in document.current_members() if node != self._me and reachable >> node & 1]
-        return all(self._peer_epochs.get(peer) == document.epoch for peer in peers) and any(
+        # Members do not announce the first document, but a handshake shows a later one.
+        is_first = document.epoch == FIRST_EPOCH and not self._readiness.peers_ahead()
+        return (is_first or all(self._peer_epochs.get(peer) == document.epoch for peer in peers)) and any(
             after.entries[node].voter != document.entries[node].voter
             and after.entries[node].member == document.entries[node].member
-            for node in document.voters()
+            for node in document.current_members()
             if not reachable >> node & 1
         )
 
@@ -378,13 +382,14 @@ class Membership:
         self._completed.append((call, outcome))
 
     def _complete_join(self, call: Call, join: Callable[[Document], Document], outcome: Document | ClientError) -> None:
-        """Complete a join. If it found no quorum, a returning voter may start without it and register itself.
+        """Complete a join. If it found no quorum, a returning member may start without it and register itself.
 
         The missing voters may all be waiting to rejoin with empty data directories. Once they run, they form a quorum.
+        A member that does not vote can be rebuilt meanwhile too.
         A sole voter is excluded, because it needs the confirmation of every member (see ``_must_register_itself``).
         """
         document = self._paxos.state.document
-        if isinstance(outcome, NoQuorum) and len(document.voters()) > 1 and self._is_returning_voter(join):
+        if isinstance(outcome, NoQuorum) and len(document.voters()) > 1 and self._is_returning_member(join):
             outcome = document
         self._complete(call, outcome)
 
@@ -518,7 +523,7 @@ class Membership:
             self._joins_end_at = now + _JOIN_WINDOW_SECONDS if changes.has_uneven_racks(document) else now
         to_copy = changes.partitions_to_copy(document, self._me)
         self._rebalance_estimate.update(len(to_copy) - len(self._copied_partitions(document)), now)
-        if any(adds_replica(document, partition) for partition in to_copy):
+        if to_copy:
             for node in document.current_members():
                 self._send(out, node, query_frame(0))
             # The node decides when the last report arrives. If some peers have stayed silent, it decides without them.
@@ -565,9 +570,11 @@ class Membership:
         if now < self._report_progress_at:
             finished, copied = finished if finished == incoming else [], copied if copied == to_copy else []
         copied = self._keeping_quorums(copied) if copied and now >= self._joins_end_at else []
+        copied = self.loss_monitor.movable(copied) if copied else []
         if finished or copied:
             return partial(self._advance_moves, document.epoch, finished, copied)
-        if entry.is_leaving and all(mode.holds_nothing() for mode in modes) and self._departure.begin():
+        may_leave = entry.is_leaving and me not in document.losses.awaited_members()
+        if may_leave and all(mode.holds_nothing() for mode in modes) and self._departure.begin():
             # Finish the requests in flight first. The node's links close when it leaves, which would abort them.
             return None if any(mode.pending() for mode in modes) else self._departure.apply
         return None

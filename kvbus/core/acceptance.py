@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from kvbus.core.types import NodeIndex, NodeMask
+
+_CLAIM_SECONDS = 10.0
+"""How long another cluster's claim on this node holds. Its members repeat their hellos every 2 s."""
 
 
 class Acceptance:
@@ -22,12 +27,15 @@ class Acceptance:
         # The peers that have accepted this node since it started.
         self._accepted_by: NodeMask = 0
         self._has_left = False
+        # The time until which the node rejects clients for another cluster's claim. It is infinite without a claim.
+        self.claimed_until = inf
         # True once another member has reported that this node is no longer a member.
         self.is_removal_confirmed = False
 
     def _record_acceptance(self, peer: NodeIndex) -> None:
         if not self._has_left:
             self._accepted_by |= 1 << peer
+            self.claimed_until = inf
             self.rejected_reason, self.is_refused = "", False
 
     def record_rejection(self, reason: str, *, is_presumed: bool = False) -> None:
@@ -38,7 +46,20 @@ class Acceptance:
         """
         if not (self._accepted_by or self._has_left or self.is_diverged):
             self.rejected_reason = f"no other member has accepted this node: {reason}"
-            self.is_refused = not is_presumed
+            self.is_refused, self.claimed_until = not is_presumed, inf
+
+    def record_claim(self, reason: str, now: float) -> None:
+        """Record that a larger cluster counts this node, the only member of its own, as one of its members.
+
+        The node may be that cluster's emptied founder, so it rejects all clients. The sender may as well be left over
+        from an earlier cluster, so the node serves again once the claims have stopped.
+        """
+        if not self.rejected_reason or self.claimed_until < inf:
+            self.rejected_reason, self.is_refused, self.claimed_until = reason, True, now + _CLAIM_SECONDS
+
+    def end_claim(self) -> None:
+        """Serve clients again. Call this once ``claimed_until`` has passed."""
+        self.rejected_reason, self.is_refused, self.claimed_until = "", False, inf
 
     def record_misplacement(self, reason: str) -> None:
         """Record that this node is among the nodes of another cluster. It rejects all clients until a link comes up."""

@@ -72,6 +72,8 @@ class Tick:
     """The reasons that peers gave for rejecting this process as a member."""
     foreign_peers: NodeMask = field(default=0, init=False)
     """The peers at whose addresses a node of another cluster has just answered."""
+    foreign_claim: str = field(default="", init=False)
+    """The reason for which this node has just refused a larger cluster that counts it as a member."""
     diverged_peers: NodeMask = field(default=0, init=False)
     """The peers that have just refused this node because their CP data contradicts the cluster's."""
     offered_document: bytes = b""
@@ -109,7 +111,7 @@ class Tick:
             self.links or self.peer_epochs or self.inbound_peers or self.fencing_reasons or self.offered_document
             or self.scans or self.node_requests or self.jobs or self.gossip or self.repairs or self.disconnected
             or self.append_failed or self.fell_silent or self.is_rebuilding or self.is_stopping
-            or self.topology_changed or self.has_left or self.foreign_peers or self.diverged_peers
+            or self.topology_changed or self.has_left or self.foreign_peers or self.foreign_claim or self.diverged_peers
         )  # fmt: skip
 
     @property

@@ -355,6 +355,10 @@ class Node:
             self.links.record_removal()
         for reason in tick.fencing_reasons:
             self.links.record_rejection(reason)
+        if tick.foreign_claim:
+            self.links.record_claim(tick.foreign_claim, tick.now)
+        elif tick.now >= self.links.claimed_until:
+            self.links.end_claim()
         if tick.diverged_peers or self.links.diverged_peers:
             self._readiness.record_diverged_peers(tick)
         if tick.links or tick.inbound_peers or tick.foreign_peers or tick.is_rebuilding:
@@ -568,7 +572,9 @@ class Node:
                 "the node's topology may be outdated; if this lasts, start the members that are down, and check this "
                 "node's links and free disk space"
             )
-        if self.lacks_data():
+        # The next disk is replaced once this node is ready, and this one counts as lost until its rebuild has ended.
+        is_rebuilding = self._readiness.is_rebuilding and not self._membership.loss_monitor.has_unrecorded_loss()
+        if is_rebuilding or self.lacks_data():
             advice = self._recovery_advice("start or force-remove the members that are down")
             cause = f", because it has gone back in time ({loss})" if (loss := self.gossip.rollbacks.loss) else ""
             reasons["rebuilding"] = f"the node's replicas are incomplete{cause}; {advice}"

@@ -76,12 +76,15 @@ AREAS = {
     ),
     "losses": Area(
         files=(
-            *_in("kvbus/cluster", "loss_monitor loss_rules"),
+            *_in("kvbus/cluster", "force_remove loss_monitor loss_rules"),
+            "kvbus/core/backup/revisions.py",
             "kvbus/core/topology/losses.py",
             "modes/kvbus_modes/cp/raft/loss_guard.py",
         ),
         tests=(
-            *_in("unit/cluster", "test_loss_monitor test_loss_rules"),
+            *_in("unit/cluster", "test_force_remove test_loss_monitor test_loss_rules"),
+            "unit/core/test_revisions.py",
+            "sim/cluster/test_force_remove.py",
             "unit/cp/test_loss_guard.py",
             *_in("sim/disks", "test_lost_data test_lost_data_in_moves"),
         ),

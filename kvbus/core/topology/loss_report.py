@@ -40,17 +40,17 @@ class LossReport(NamedTuple):
             groups = frozenset(losses.groups_with(outcome))
             return [partition for partition, group in enumerate(raft_group_of) if group in groups]
 
-        def members(outcome: Outcome, others: Iterable[NodeIndex] = ()) -> list[str]:
-            nodes = [node for group in losses.groups_with(outcome) for node in losses.groups[group].directories]
-            return [document.entries[node].member.name for node in sorted({*nodes, *others})]
+        def names(nodes: Iterable[NodeIndex]) -> list[str]:
+            return [document.entries[node].member.name for node in sorted({*nodes})]
 
+        rebuilt = [node for each in losses.groups_with(Outcome.INCOMPLETE) for node in losses.groups[each].directories]
         return cls(
             epoch=losses.epoch,
             refused=partitions(Outcome.LOST),
             emptied=sorted(losses.partitions),
-            members=members(Outcome.LOST, losses.emptied),
+            members=names(losses.awaited_members()),
             incomplete=partitions(Outcome.INCOMPLETE),
-            incomplete_members=members(Outcome.INCOMPLETE, losses.weakened_by),
+            incomplete_members=names([*rebuilt, *losses.weakened_by]),
             weakened=sorted(losses.weakened),
         )
 

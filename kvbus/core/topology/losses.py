@@ -75,7 +75,7 @@ class Losses:
     Attributes:
         groups: The latest loss of each Raft group that has had one.
         partitions: The partitions whose replicas in keyspaces without Raft groups are all lost. They keep serving.
-        emptied: The owners of ``partitions``.
+        emptied: The members whose volumes may have ``partitions``. They were the owners at the time of the loss.
         weakened: The partitions that have lost only a majority of those replicas, and may therefore lack writes.
         weakened_by: The owners of ``weakened`` that had lost data.
         unused: The partitions whose Raft group had no keyspace when force-removals took its majority.
@@ -96,6 +96,11 @@ class Losses:
     def groups_with(self, outcome: Outcome) -> list[int]:
         """Return the Raft groups whose latest loss has ``outcome``, in ascending order."""
         return sorted(group for group, loss in self.groups.items() if loss.outcome is outcome)
+
+    def awaited_members(self) -> list[NodeIndex]:
+        """Return the members whose volumes could bring lost data back, in ascending order."""
+        in_groups = (node for group in self.groups_with(Outcome.LOST) for node in self.groups[group].directories)
+        return sorted({*self.emptied, *in_groups})
 
     def to_fields(self) -> dict[str, object]:
         """Return the JSON form."""

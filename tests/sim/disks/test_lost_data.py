@@ -7,6 +7,7 @@ from kvbus.core.topology.losses import NO_LOSSES, Outcome
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
+from tests.sim import lost_data_commands
 from tests.sim.log_tails import lose_tail
 from tests.sim.lost_data_table import (
     ABSENT,
@@ -39,6 +40,21 @@ KEYS = [b"key/%d" % number for number in range(20)]
 @pytest.mark.parametrize("case", SAMPLE, ids=case_id)
 def test_sample_of_the_table(case):
     run_case(*case)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        ("only_ap", (BEHIND, ABSENT, ABSENT), "remove", RETURN),
+        ("only_ap", (BEHIND, EMPTY, ABSENT), "force", RETURN),
+        ("only_ap", (EMPTY, EMPTY, EMPTY), "switch", RETURN),
+        ("former_cp", (EMPTY, EMPTY, EMPTY), "join", RETURN),
+        ("mixed", (EMPTY, EMPTY, EMPTY), "decommission", RETURN),
+    ],
+    ids=lost_data_commands.case_id,
+)
+def test_sample_of_the_commands(case):
+    lost_data_commands.run_case(*case)
 
 
 def start_empty(world, names):

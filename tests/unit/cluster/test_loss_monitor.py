@@ -9,7 +9,7 @@ from kvbus.cluster.loss_monitor import Directory, LossMonitor
 from kvbus.cluster.loss_rules import DirectoryReport
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.remains import Remains
-from kvbus.core.topology import Topology
+from kvbus.core.topology import Topology, switch
 from kvbus.core.topology.changes import force_remove_members
 from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
 from kvbus.errors import BadRequest
@@ -327,3 +327,50 @@ def test_no_loss_enters_a_document_that_a_member_could_not_read(change):
     after = force_remove_members(before, "n2,n3")
     assert getattr(node.monitor, change)(lambda document: after, before) is after
     assert not node.monitor.poll(0.0)
+
+
+@pytest.mark.parametrize("step", ["prepare", "freeze", "commit", "cancel"])
+@pytest.mark.parametrize(("mode", "lost"), [("ap", {0}), ("ap", set()), ("cp", {0})])
+def test_switch_neither_begins_nor_commits_while_its_keyspace_reports_lost_keys_as_absent(step, mode, lost):
+    node = Node(None, mode=mode, partitions=frozenset(lost))
+    source, target = Keyspace(name="default", mode=mode), Keyspace(name="default", mode="other", generation=1)
+    before = node.topology.state
+    prepared = switch.prepare(before, target, "run")
+    frozen = switch.freeze(prepared, "default", 1)
+    document, after = {
+        "prepare": (before, prepared),
+        "freeze": (prepared, frozen),
+        "commit": (frozen, switch.commit(frozen, source, 1, frozen.switch.frozen_in)),
+        "cancel": (frozen, switch.cancel(frozen, "default", 1)),
+    }[step]
+    if mode == "ap" and lost and step in ("prepare", "commit"):
+        with pytest.raises(BadRequest, match="accept-loss"):
+            node.monitor.spare_volumes(lambda _: after, document)
+    else:
+        assert node.monitor.spare_volumes(lambda _: after, document) is after
+
+
+@pytest.mark.parametrize("losses", [{"emptied": {1: "d1"}}, {"loss": GroupLoss(Outcome.LOST, 3, {1: "d1"})}])
+def test_only_the_decommission_of_an_awaited_member_is_refused(losses):
+    node = Node(None, **losses)
+
+    def leaving(member):
+        document = node.topology.state
+        return replace(
+            document, entries=document.with_entry(member, replace(document.entries[member], is_leaving=True))
+        )
+
+    with pytest.raises(BadRequest, match="volume of n2"):
+        node.monitor.spare_volumes(lambda _: leaving(1), node.topology.state)
+    assert node.monitor.spare_volumes(lambda _: leaving(2), node.topology.state) == leaving(2)
+    assert node.monitor.spare_volumes(lambda _: leaving(1), leaving(1)) == leaving(1)
+
+
+@pytest.mark.parametrize(
+    ("peers", "may_end", "is_unrecorded"), [([], False, False), ([False, False], True, False), ([True], False, True)]
+)
+def test_rebuild_waits_for_a_record_only_if_the_reports_show_a_loss(peers, may_end, is_unrecorded):
+    node = Node(None, mode="ap", is_emptied=True)
+    for peer, is_emptied in enumerate(peers, start=1):
+        node.hear(peer, None, is_emptied=is_emptied)
+    assert (node.monitor.has_unrecorded_loss(), node.monitor.may_end_rebuild()) == (is_unrecorded, may_end)

@@ -9,7 +9,10 @@ from kvbus.cluster.loss_rules import (
     DirectoryReport,
     GroupEvidence,
     is_accounted_for,
+    may_take_over,
     record,
+    shows_loss,
+    with_accepted_loss,
     with_consent,
     with_emptied_partitions,
     with_unused_groups,
@@ -216,8 +219,9 @@ def test_group_has_not_continued_from_the_decision_that_it_is_lost():
     assert (loss.outcome, loss.earlier) == (RETURNED, ())
 
 
-def test_group_without_keyspaces_needs_no_consent():
-    assert outcome([EMPTIED] * 3, has_keyspaces=False) is ACCEPTED
+def test_group_without_keyspaces_waits_for_its_volumes_but_reports_no_missing_writes():
+    assert outcome([EMPTIED] * 3, has_keyspaces=False) is LOST
+    assert outcome([INTACT, EMPTIED, EMPTIED], has_keyspaces=False) is ACCEPTED
 
 
 # ── partitions without Raft groups ──
@@ -342,7 +346,6 @@ def test_consent_covers_an_emptied_partition():
         ("ab", "intact", True),
         (["a", "v1"], "intact", False),
         (["a", "v1/3"], "intact", False),
-        ("a", "intact", False),
         ("ab", "restored", False),
         ("ab", "silent", False),
     ],
@@ -351,6 +354,64 @@ def test_partition_is_lost_until_all_its_volumes_have_been_rebuilt(emptied, othe
     losses = lost_partition(*emptied)
     expected = Losses(epoch=1) if is_back else losses
     assert with_emptied_partitions(document(losses), directories("intact", other)) == expected
+
+
+@pytest.mark.parametrize(("former_owner", "is_back"), [("intact", True), ("emptied", False), ("silent", False)])
+@pytest.mark.parametrize("new_owner", ["intact", "emptied"])
+def test_moved_partition_waits_for_the_volumes_of_its_earlier_owners(former_owner, new_owner, is_back):
+    losses = lost_partition("a", "v1" if former_owner == "emptied" else "b")
+    moved, reports = document(losses, owners=((0, 2),)), directories("intact", former_owner, new_owner)
+    assert with_emptied_partitions(moved, reports) == (Losses(epoch=1) if is_back else losses)
+
+
+def test_partition_with_its_owners_waits_for_no_other_volume():
+    losses = replace(lost_partition("a", "b", "v2"), partitions=frozenset({0, 1}))
+    after = with_emptied_partitions(
+        document(losses, owners=((0, 1), (1, 2))), directories("intact", "intact", "emptied")
+    )
+    assert (after.partitions, after.emptied) == ({1}, {1: "b", 2: "v2"})
+
+
+@pytest.mark.parametrize(("removed", "is_back"), [((1,), True), ((0, 1), False)])
+def test_loss_ends_without_the_volume_of_a_removed_member_but_not_without_any(removed, is_back):
+    moved = document(lost_partition("a", "b"), size=4, removed=removed, owners=((2, 3),))
+    after = with_emptied_partitions(moved, directories("intact", "silent", "intact", "intact"))
+    assert after.partitions == (set() if is_back else {0})
+
+
+@pytest.mark.parametrize(
+    ("other", "is_shown"), [("emptied", True), ("intact", False), ("new", False), ("silent", False)]
+)
+def test_only_reports_of_lost_data_show_a_loss(other, is_shown):
+    assert shows_loss(document(), 0, directories("emptied", other)) is is_shown
+
+
+@pytest.mark.parametrize(
+    ("states", "losses", "may_move"),
+    [
+        (("silent", "intact"), NO_LOSSES, True),
+        (("emptied", "intact"), NO_LOSSES, True),
+        (("intact", "silent"), NO_LOSSES, False),
+        (("intact", "emptied"), NO_LOSSES, True),
+        (("emptied", "emptied"), NO_LOSSES, False),
+        (("emptied", "emptied"), lost_partition("v0", "v1"), True),
+        (("intact", "intact"), lost_partition("v0", "v1", "v2"), False),
+        (("intact", "intact"), replace(lost_partition("v0", "v1", "v2"), partitions=frozenset({1})), True),
+    ],
+)
+def test_replica_moves_only_if_that_hides_no_loss(states, losses, may_move):
+    """The second owner is the source, and the third member is the target."""
+    assert may_take_over(document(losses, goal=((0, 2),)), 0, 2, directories(*states), diverged=0) is may_move
+
+
+def test_replica_without_a_source_needs_no_report():
+    assert may_take_over(document(goal=((0, 1, 2),)), 0, 2, {}, diverged=0)
+
+
+def test_accepted_loss_is_recorded_only_if_all_members_can_read_it():
+    consented = with_consent(document(epoch=5), [0], [])
+    assert with_accepted_loss(consented).losses == replace(consented.losses, epoch=5)
+    assert with_accepted_loss(document()) == document()
 
 
 def test_directory_that_is_emptied_again_is_recorded_before_it_forgets_its_loss():
