@@ -33,6 +33,7 @@ class Arrivals:
         self.inbound_peers: list[NodeIndex] = []
         self.fencing_reasons: list[str] = []
         self.foreign_peers: NodeMask = 0
+        self.foreign_claim = ""
         self.diverged_peers: NodeMask = 0
         self.offered_document = b""
         self.jobs: list[str] = []
@@ -44,6 +45,7 @@ class Arrivals:
             or self.inbound_peers
             or self.fencing_reasons
             or self.foreign_peers
+            or self.foreign_claim
             or self.diverged_peers
             or self.offered_document
             or self.frames
@@ -66,7 +68,7 @@ class Arrivals:
         tick.peer_epochs, tick.inbound_peers = self.peer_epochs, self.inbound_peers
         tick.fencing_reasons, tick.offered_document = self.fencing_reasons, self.offered_document
         tick.foreign_peers, tick.diverged_peers = self.foreign_peers, self.diverged_peers
-        tick.is_rebuilding, tick.has_left = self.is_rebuilding, self.has_left
+        tick.is_rebuilding, tick.has_left, tick.foreign_claim = self.is_rebuilding, self.has_left, self.foreign_claim
         tick.is_routine = tick.is_routine and not tick.has_events()
         self.is_rebuilding = False
         self._reset()

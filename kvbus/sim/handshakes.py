@@ -78,4 +78,6 @@ class PeerHandshakes:
             self._log_event(validator.config.name, f"refused the {kind} of {hello.name}: {refusal.reason}")
             if refusal.fences_receiver:
                 validator.on_fenced(refusal.reason)
+            if refusal.claims_receiver:
+                validator.on_foreign_claim(refusal.reason)
         return refusal

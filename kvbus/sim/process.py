@@ -307,6 +307,11 @@ class Process:
         self.arrivals.foreign_peers |= 1 << peer
         self._process_input()
 
+    def on_foreign_claim(self, reason: str) -> None:
+        """Report that this process has refused a larger cluster that counts it as a member."""
+        self.arrivals.foreign_claim = reason
+        self._process_input()
+
     def on_diverged_peer(self, peer: NodeIndex) -> None:
         """Report that ``peer`` has refused this process because the peer's CP data has diverged."""
         self.arrivals.diverged_peers |= 1 << peer

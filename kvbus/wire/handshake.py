@@ -43,6 +43,7 @@ class Refusal(NamedTuple):
         has_left: The sender was force-removed, decommissioned or replaced, even if it does not know this.
         is_outdated: This node lacks the topology in which the sender joined, and asks the sender for it.
         is_foreign: The two nodes belong to different clusters.
+        claims_receiver: The sender's cluster may be this node's own, from which a lost data directory has separated it.
         is_diverged: This node stays apart from all peers, so they must not wait for it.
         last_vote_epoch: If this node has diverged, the epoch of the newest topology that it has learned or accepted.
         min_incarnation: The lowest incarnation for the sender's next start, or 0 if its clock will provide one.
@@ -57,6 +58,7 @@ class Refusal(NamedTuple):
     is_foreign: bool = False
     is_diverged: bool = False
     last_vote_epoch: int = 0
+    claims_receiver: bool = False
 
 
 def _has_other_clock(hello: Hello, known: KnownPeer) -> bool:
@@ -216,6 +218,11 @@ class Handshake:
         if len(self._ids) == 1 and len(self._members) > 1 and not self.joined:
             # The only member has admitted another node, so its own data directory is the cluster's.
             self.joined = self.has_unsaved_state = True
+        name = self._local_hello.name
+        is_emptied_founder = self.is_rebuilding and self._document is not None and self._document.epoch == FIRST_EPOCH
+        if is_emptied_founder and self._members.get(name) != self._ids.get(name):
+            # This founder had left and joined again before it was emptied. Its file has given it its first short id.
+            self.must_join = self.has_unsaved_state = True
         self._ids = dict(self._members)
         self._check_adopted_image()
         self._record_meetings()
@@ -324,6 +331,16 @@ class Handshake:
         local = self._local_hello
         if not self._is_foreign(hello) or self._has_left(hello):
             return None
+        if len(self._members) == 1 and hello.epoch > FIRST_EPOCH:
+            # The file of a cluster's sole founder lists no other member, so an empty directory founds a new cluster.
+            return Refusal(
+                f"{hello.name} knows {local.name} as a member of a larger cluster, but {local.name} has the data "
+                f"directory of another cluster, of which it is the only member; if {local.name} has lost its data, "
+                "mount its volume, or start it with an empty directory and [cluster] join; if "
+                f"{hello.name} is left over from an earlier cluster, stop {hello.name}",
+                is_foreign=True,
+                claims_receiver=True,
+            )
         return Refusal(
             f"the data directory of {hello.name} belongs to another cluster than that of {local.name}, although "
             f"both are named {local.cluster!r}; check the data directories and the member addresses",

@@ -127,6 +127,7 @@ class PeerPort:
         self._reached_by: list[NodeIndex] = []
         self._fences: list[str] = []
         self._foreign_peers: NodeMask = 0
+        self._foreign_claim = ""
         self._diverged_peers: NodeMask = 0
         # The refused connections that were asked for their topology document, and the latest document that one sent.
         self._document_requests: set[bytes] = set()
@@ -163,6 +164,7 @@ class PeerPort:
         tick.inbound_peers, self._reached_by = self._reached_by, []
         tick.fencing_reasons, self._fences = self._fences, []
         tick.foreign_peers, self._foreign_peers = self._foreign_peers, 0
+        tick.foreign_claim, self._foreign_claim = self._foreign_claim, ""
         tick.diverged_peers, self._diverged_peers = self._diverged_peers, 0
         tick.offered_document, self._offer = self._offer, b""
         tick.is_rebuilding, self.is_rebuilding = self.is_rebuilding, False
@@ -348,6 +350,8 @@ class PeerPort:
         self._save_handshake()
         if refusal is not None and refusal.fences_receiver:
             self._fences.append(refusal.reason)
+        if refusal is not None and refusal.claims_receiver:
+            self._foreign_claim = refusal.reason
         return refusal
 
     def _save_handshake(self) -> None:

@@ -63,3 +63,21 @@ def test_running_node_stops_serving_while_another_cluster_has_its_peers_addresse
     assert_closed(world, "n3")
     restart(world, "n1", own)
     assert_closed(world, "n2")
+
+
+def test_emptied_sole_founder_refuses_clients_while_the_members_of_its_cluster_reach_it():
+    world = cluster(1, 0)
+    world.join("n2")
+    world.timeline.run(3)
+    end_moves(world)
+    # A simulated process keeps its connections, but the emptied founder knows no address to dial.
+    world.network.disconnect(world.processes["n1"].peers.pop(1))
+    restart(world, "n1", MemoryDisk(), run_seconds=30)
+    reason = world.processes["n1"].node.unready_reasons()["not_accepted"]
+    assert all(words in reason for words in ("n2 knows n1", "[cluster] join", "stop n2"))
+    assert not ask(world, "n1", "put", key=b"k", value=b"v")["ok"]
+    world.kill("n2")
+    world.timeline.run(7)
+    assert not world.processes["n1"].node.is_ready()
+    world.timeline.run(4)
+    assert ask(world, "n1", "put", key=b"k", value=b"v")["ok"]

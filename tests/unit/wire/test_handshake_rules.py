@@ -481,3 +481,26 @@ def test_finished_rebuild_is_stored_and_is_not_repeated_for_the_same_start():
     shake.handle_welcome(must_rebuild=True)
     assert (shake.is_rebuilding, shake.local_hello.rebuilt_in) == (False, LOCAL.incarnation)
     assert (shake.rollbacks.loss, shake.rollbacks.unchecked_since_ms, shake.has_unsaved_state) == ("", 0, True)
+
+
+@pytest.mark.parametrize(
+    ("names", "epoch", "is_claim"), [(["n1"], 2, True), (["n1"], 1, False), (["n1", "n3"], 2, False)]
+)
+def test_only_a_cluster_that_may_have_grown_from_a_sole_member_claims_it(names, epoch, is_claim):
+    members = topology(*names)
+    shake = Handshake(LOCAL, members.index, {}, joined=True, topology=members)
+    refusal = shake.check_hello(replace(PEER, knows=STRANGE_ID, epoch=epoch))
+    assert (refusal.is_foreign, refusal.claims_receiver) == (True, is_claim)
+
+
+@pytest.mark.parametrize(
+    ("epoch", "is_rebuilding", "rejoined", "restarts"),
+    [(1, True, "n1", True), (2, True, "n1", False), (1, False, "n1", False), (1, True, "n3", False)],
+)
+def test_only_an_emptied_founder_restarts_under_its_later_short_id(epoch, is_rebuilding, rejoined, restarts):
+    shake = receiver(document={"epoch": epoch}, is_rebuilding=is_rebuilding)
+    document = shake.topology.state
+    member = document.entries[document.named(rejoined)].member
+    shake.topology.update(add_member(force_remove_members(document, rejoined), member, "voter"))
+    shake.topology_changed()
+    assert shake.must_restart is restarts
