@@ -18,8 +18,8 @@ from uuid import uuid4
 
 from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.core.backup.advice import RECOVERY_ADVICE
-from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document, json_with_documents
-from kvbus.errors import CorruptionError
+from kvbus.core.topology.document import FIRST_EPOCH, Document, LaterVersionError, decode_document, json_with_documents
+from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.identity import checksum_of
 from kvbus.ports.disk import Folder, HeldDisk
 from kvbus.store.reserved_file import ReservedFile
@@ -48,6 +48,7 @@ class TopologyFile:
         """Return the stored document, or None if there is none or it is still at epoch 1.
 
         Raises:
+            ConfigError: A later version of kvbus wrote the file.
             CorruptionError: The file cannot be parsed, or it is missing although it ``must_exist``.
         """
         state = self._state = read_paxos_state(self._disk, self._display_path, must_exist=must_exist)
@@ -101,6 +102,7 @@ def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> 
     """Return the contents of ``topology.json``, or None if there is no such file.
 
     Raises:
+        ConfigError: A later version of kvbus wrote the file.
         CorruptionError: The file cannot be parsed, or it is missing although it ``must_exist``.
     """
     path = f"{display_path}/{TOPOLOGY_NAME}"
@@ -110,7 +112,7 @@ def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> 
         if check not in (None, checksum_of(fields)):
             raise ValueError("the check fails")
         if fields["format"] != _FORMAT:
-            raise ValueError(f"format {fields['format']}; upgrade kvbus")
+            raise LaterVersionError(f"it has format {fields['format']}; upgrade kvbus")
         return PaxosState(
             document=_document(document),
             voter=str(fields["voter"]),
@@ -122,6 +124,8 @@ def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> 
         if must_exist:
             raise CorruptionError(f"the file is missing; {_ADVICE}", path, 0) from error
         return None
+    except LaterVersionError as error:
+        raise ConfigError(f"a later version of kvbus has written {path}: {error}") from error
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CorruptionError(f"not readable ({error}); {_ADVICE}", path, 0) from error
 

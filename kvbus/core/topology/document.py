@@ -37,6 +37,10 @@ Rows = tuple[tuple[NodeIndex, ...], ...]
 """The short ids of each partition's replicas, in preference order."""
 
 
+class LaterVersionError(ValueError):
+    """An intact document has a format, a feature or a keyspace setting that only a later version knows."""
+
+
 class Move(NamedTuple):
     """A replica move in progress.
 
@@ -356,18 +360,23 @@ def decode_document(data: bytes) -> Document:
     The latest results are cached, because a node receives each document from every peer.
 
     Raises:
-        ValueError: The data is corrupt, or has a format, feature or keyspace setting of a later version.
+        LaterVersionError: A later version has written the document.
+        ValueError: The data is corrupt.
     """
     try:
         fields = cast("dict[str, object]", json.loads(data))
         check = fields.pop("check", None)
+        is_intact = check == _checksum(fields)
         if fields["format"] not in (FORMAT, FORMAT_WITH_FEATURES):
-            raise ValueError(f"the topology document has the unsupported format {fields['format']}; upgrade kvbus")
-        if check != _checksum(fields):
+            message = f"the topology document has the unsupported format {fields['format']}; upgrade kvbus"
+            raise LaterVersionError(message) if is_intact else ValueError(message)
+        if not is_intact:
             raise ValueError("the checksum does not match")
         features = tuple(cast("list[str]", fields.get("features", [])))
         if unknown := [name for name in features if name not in FEATURES and not name.startswith(MODE_PREFIX)]:
-            raise ValueError(f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus")
+            raise LaterVersionError(
+                f"the topology document needs unknown features ({', '.join(unknown)}); upgrade kvbus"
+            )
         members = cast("list[dict[str, object]]", fields["members"])
         moves = cast("list[tuple[int, int, int | None, int]]", fields["moves"])
         dropped = tuple(DroppedKeyspace(**each) for each in cast("list[dict[str, Any]]", fields.get("dropped", [])))
@@ -434,7 +443,7 @@ def _keyspace_fields(keyspace: Keyspace) -> dict[str, object]:
 def _keyspace(fields: Mapping[str, object], generation: int) -> Keyspace:
     gated: dict[str, Any] = {name: value for name, value in fields.items() if name not in KEYSPACE_SETTINGS}
     if unknown := [f"{name} = {value!r}" for name, value in gated.items() if not is_allowed(name, value)]:
-        raise ValueError(f"keyspace {fields['name']} has unknown settings ({', '.join(unknown)}); upgrade kvbus")
+        raise LaterVersionError(f"keyspace {fields['name']} has unknown settings ({', '.join(unknown)}); upgrade kvbus")
     return Keyspace(
         name=str(fields["name"]),
         mode=str(fields["mode"]),
