@@ -1,5 +1,7 @@
 """The errors of a former member and of a corrupt CP replica name the actual cause and a safe remedy."""
 
+from kvbus.core.keyspace import Keyspace
+from kvbus.sim.world import World
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import Gets
 from tests.sim.disk_faults import Damaged
@@ -21,3 +23,13 @@ def test_corrupt_cp_read_does_not_advise_discarding_what_may_be_the_last_replica
     (error,), _ = read_from_engine(Damaged(None), Gets(0, 0, 1000, [b"k"]), 0)
     assert "rebuilt automatically" in str(error)
     assert "empty data directory" not in str(error)
+
+
+def test_new_group_names_the_absent_members_that_it_waits_for():
+    world = World(5, partitions=1, raft_groups=1, keyspaces={"default": Keyspace(name="default", mode="cp")})
+    owners = world.owners("default", b"k")
+    for name in (absent := [name for name in world.names if name not in owners]):
+        world.kill(name)
+    world.timeline.run(5)
+    code, message = refusal(ask(world, owners[0], "put", key=b"k", value=b"v"))
+    assert (code, f"waiting for {', '.join(absent)} to start" in message) == ("no_quorum", True)

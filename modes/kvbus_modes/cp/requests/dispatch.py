@@ -639,12 +639,25 @@ class Dispatcher:
             # The members are reachable in this case, so the usual cause would mislead.
             reason = self._full_disks.describe(group_id)
         else:
-            reason = _describe_no_leader(alive, len(voters), needed) if cause == _NO_LEADER else cause
+            reason = self._describe_no_leader(group_id, alive, needed) if cause == _NO_LEADER else cause
         if request.group_request.is_write and request.phase is not Phase.WAITING:
             self._fail(request, _unknown_outcome(cause, reason), now, out)
             return
         error = NoQuorum(f"{reason}; the request was not applied", details={"required": needed, "alive": alive})
         self._fail(request, self._data_lost(group_id) if group_id in self._topology.lost_groups else error, now, out)
+
+    def _describe_no_leader(self, group_id: int, alive: int, needed: int) -> str:
+        topology, group = self._topology, self._replicas.groups.get(group_id)
+        reachable = (
+            f"{alive} of {len(topology.raft_voters[group_id])} replicas {'is' if alive == 1 else 'are'} reachable"
+        )
+        if alive < needed:
+            return f"no quorum: {reachable} and {needed} {'is' if needed == 1 else 'are'} needed"
+        absent = ", ".join(topology.names(topology.member_mask & ~self._links.reachable()))
+        if absent and (group is None or group.log.learner_generation):
+            # A new or rebuilt group may need members that have no replica of it (see :mod:`kvbus.cluster.loss_rules`).
+            return f"{reachable}, but no Raft leader is known, and the election may be waiting for {absent} to start"
+        return f"{reachable}, but no Raft leader is known"
 
     def _data_lost(self, group_id: int) -> NoQuorum:
         topology = self._topology
@@ -663,13 +676,6 @@ class Dispatcher:
     ) -> None:
         del self.in_flight[request.request_id]
         request.on_response(results, term, now, out)
-
-
-def _describe_no_leader(alive: int, voters: int, needed: int) -> str:
-    reachable = f"{alive} of {voters} replicas {'is' if alive == 1 else 'are'} reachable"
-    if alive >= needed:
-        return f"{reachable}, but no Raft leader is known"
-    return f"no quorum: {reachable} and {needed} {'is' if needed == 1 else 'are'} needed"
 
 
 def _unknown_outcome(cause: str, reason: str = "") -> RequestTimeout:
