@@ -101,6 +101,10 @@ spec:
             - name: KVBUS_CLUSTER__COPYSETS
               valueFrom:
                 configMapKeyRef: { name: kvbus-placement, key: copysets, optional: true }
+            # Create this ConfigMap after the first start, so that pods without data never found a new cluster.
+            - name: KVBUS_CLUSTER__EXISTING
+              valueFrom:
+                configMapKeyRef: { name: kvbus-existing, key: existing, optional: true }
             # Create or change this ConfigMap only while no pod runs, after you have restored all volumes.
             - name: ADOPT_TOKEN
               valueFrom:

@@ -99,6 +99,7 @@ class _Validator:
             faults_enabled=settings.faults.enabled,
             join=tuple(settings.cluster.join or ()),
             rejoin=settings.cluster.rejoin,
+            existing=settings.cluster.existing,
             client_domain=settings.node.client_domain or "",
         )
 

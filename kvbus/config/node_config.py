@@ -79,6 +79,8 @@ class NodeConfig:
     """If True and the cluster has removed this node, the node empties its data directory at start-up and joins
     again.
     """
+    existing: bool = False
+    """If True, a node without data never founds a cluster. It joins through the other ``members`` instead."""
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
     file_keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
@@ -181,6 +183,7 @@ class NodeConfig:
                 **({"leader_dc": self.leader_dc} if self.leader_dc else {}),
                 **({"join": list(self.join)} if self.join else {"initial_members": list(map(_entry, self.members))}),
                 **({"rejoin": True} if self.rejoin else {}),
+                **({"existing": True} if self.existing else {}),
             },
             "keyspaces": {
                 name: {

@@ -126,6 +126,7 @@ class ClusterSection(Section):
     initial_members: list[MemberEntry] | None = None
     join: list[str] | None = None
     rejoin: bool = False
+    existing: bool = False
 
 
 class KeyspaceSection(Section):

@@ -89,6 +89,8 @@ class DataDirectory:
         if document is not None:
             document = _with_sole_member_moved(document, config)
         is_readdressed = document is not stored_document
+        if stored is None and config.existing and not config.join:
+            log("no_data", {"reason": _explain_missing_data(config)})
         if join is not None and (addresses := _members_to_contact(config, stored, document, is_same_endpoint)):
             received, voter = join(addresses, self._topology_file.voter, lineage)
             document = received if document is None or received.epoch > document.epoch else document
@@ -198,7 +200,7 @@ class DataDirectory:
         if self.identity.min_incarnation:
             self._log("restarting", {"reason": self.identity.loss or "the node needs higher version numbers"})
         elif handshake.must_join:
-            self._log("restarting", {"reason": "the node needs the topology of the adopted cluster"})
+            self._log("restarting", {"reason": "the node needs the topology of its cluster"})
         elif self.identity.loss not in ("", earlier_loss):
             self._log("rolled_back", {"reason": self.identity.loss})
         try:
@@ -304,6 +306,25 @@ def _with_sole_member_moved(document: Document, config: NodeConfig) -> Document:
     return replace(document, entries=document.with_entry(node, replace(entry, member=member)))
 
 
+def _other_members(config: NodeConfig) -> list[str]:
+    return [member.client for member in config.members if member.name != config.name]
+
+
+def _explain_missing_data(config: NodeConfig) -> str:
+    """Return why a node of an existing cluster waits for the other members in its file.
+
+    Raises:
+        ConfigError: The file lists no other member.
+    """
+    problem = f"{config.data_dir} has no data, and with [cluster] existing = true the node founds no new cluster"
+    if not _other_members(config):
+        raise ConfigError(
+            f"{problem}; mount its volume. If the volume is lost, replace initial_members with join and the address of "
+            "a running member, or remove existing to create a new, empty cluster"
+        )
+    return f"{problem}; it waits until a member that has its data admits it. If its volume still exists, mount it"
+
+
 def _members_to_contact(
     config: NodeConfig,
     identity: NodeIdentity | None,
@@ -315,11 +336,9 @@ def _members_to_contact(
     Raises:
         ConfigError: The file puts all members elsewhere, so the recorded addresses may be those of another copy.
     """
-    if identity is None:
-        return config.join
-    if document is None:
-        listed = [member.client for member in config.members if member.name != config.name]
-        return config.join or (listed if identity.must_join else ())
+    if identity is None or document is None:
+        must_join = config.existing if identity is None else identity.must_join
+        return config.join or (_other_members(config) if must_join else ())
     node = document.named(config.name)
     configured = next((member for member in config.members if member.name == config.name), None)
     if node is None or configured is None:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
+from zlib import crc32
 
 import pytest
 
 from kvbus.config.loader import NodeConfig
 from kvbus.core.topology.changes import add_member, set_weight
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.sim.disk import MemoryDisk
 from tests.unit.node.founders import FIRST, FOUNDERS, WALL_MS, Members, member
@@ -71,3 +73,36 @@ def test_directory_keeps_the_settings_that_were_fixed_at_its_creation(edit, repl
     ((name, _),), (warning,) = edit.items(), after.check_settings(edited)
     assert warning.startswith(f"[cluster] {name} = ")
     assert after.check_settings(edited) == [warning]
+
+
+def test_node_of_an_existing_cluster_joins_only_if_it_has_no_data() -> None:
+    disk, members = MemoryDisk(), Members(FIRST)
+    start(disk, FIRST, members)
+    start(disk, replace(FIRST, existing=True), members)
+    assert members.asked == []
+    start(MemoryDisk(), replace(FIRST, existing=True), members)
+    start(MemoryDisk(), replace(FIRST, existing=True, members=(member("n3"),), join=("tcp://n9:1",)), members)
+    assert members.asked == [(["tcp://n1:1", "tcp://n2:1"], ""), (("tcp://n9:1",), "")]
+
+
+def test_sole_founder_of_an_existing_cluster_does_not_start_without_data() -> None:
+    disk = MemoryDisk()
+    with pytest.raises(ConfigError, match=r"d has no data.*mount its volume"):
+        start(disk, replace(FIRST, existing=True, members=(member("n3"),)), Members(FIRST))
+    assert disk.list() == []
+
+
+@pytest.mark.parametrize("later", [{"features": ["zz_later"]}, {"format": 3}])
+def test_topology_of_a_later_version_is_not_called_damaged(later: dict[str, object]) -> None:
+    disk, members = MemoryDisk(), Members(FIRST)
+    directory = start(disk, FIRST, members)
+    directory.save_topology(replace(directory.paxos_state, document=members.document))
+    stored = json.loads(disk.read("topology.json"))
+    document = {name: value for name, value in stored["document"].items() if name != "check"} | later
+    check = f"{crc32(json.dumps(document, sort_keys=True).encode()):08x}"
+    disk.replace("topology.json", json.dumps({**stored, "document": {**document, "check": check}}).encode())
+    with pytest.raises(ConfigError, match=r"a later version of kvbus has written d/topology.json: .*; upgrade kvbus$"):
+        start(disk, FIRST, members)
+    disk.replace("topology.json", json.dumps({**stored, "document": {**document, "check": "0"}}).encode())
+    with pytest.raises(CorruptionError):
+        start(disk, FIRST, members)
