@@ -291,8 +291,9 @@ class LossMonitor:
             if after.entries[node].is_leaving and not document.entries[node].is_leaving:
                 name = after.entries[node].member.name
                 raise BadRequest(f"data is lost, and the volume of {name} could not return once it has left; {remedy}")
-        if losses.partitions and (name := _switched_keyspace(document, after)) in self._leaderless_keyspaces():
-            raise BadRequest(f"data of {name} is lost, and a switch of modes would make that permanent; {remedy}")
+        keyspace = _switched_keyspace(document, after)
+        if losses.partitions and keyspace in self._leaderless_keyspaces():
+            raise BadRequest(f"data of {keyspace} is lost, and a switch of modes would make that permanent; {remedy}")
         return after
 
     def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
@@ -336,11 +337,11 @@ class LossMonitor:
         return sorted({ids[node] for ids in recorded for node in ids if node not in reporting})
 
 
-def _switched_keyspace(before: Document, after: Document) -> str | None:
-    """Return the keyspace whose switch of modes ``after`` begins or commits."""
+def _switched_keyspace(before: Document, after: Document) -> str:
+    """Return the keyspace whose switch of modes ``after`` begins or commits, or an empty string."""
     if before.switch is None:
-        return after.switch.target.name if after.switch else None
-    return before.switch.target.name if before.switch.target in after.keyspaces else None
+        return after.switch.target.name if after.switch else ""
+    return before.switch.target.name if before.switch.target in after.keyspaces else ""
 
 
 def trace_losses(before: Document, after: Document, out: Effects) -> None:
