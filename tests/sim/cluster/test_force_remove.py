@@ -127,7 +127,8 @@ def test_a_node_does_not_remove_itself_while_no_remaining_member_can_learn_of_it
     assert f"{last} cannot be reached" in message
     world.heal()
     world.settle()
-    order(world, "n1", "leave", name=removed, lost=True, force=force)
+    # Two of three replicas are a majority.
+    order(world, "n1", "leave", name=removed, lost=True, force=force or nodes == 3)
     world.timeline.run(0.1)
     for name in removed.split(","):
         world.kill(name)
