@@ -118,8 +118,7 @@ class KeyOrders:
     def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
         """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
 
-        If ``takes_gets``, the frame also takes the gets that its puts can answer. Such a get is sent after all if
-        the puts have an unknown outcome. It must not see a later put of its own caller then, so that put stays behind.
+        If ``takes_gets``, the frame also takes the gets that its puts can answer.
         """
         first = frame.operations[0]
         order = self._orders[first.params.keyspace]
@@ -128,16 +127,12 @@ class KeyOrders:
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for put in [each for each in frame.operations if order.next(each.key or b"") is not None]:
             key, last = put.key or b"", put
-            readers: set[object] = set()
             while (following := order.next(key)) is not None and not following.alone and following.deadline <= latest:
                 if following.kind == "get":
                     if not (takes_gets and following.deadline >= first.deadline and can_answer(last, following)):
                         break
                     frame.gets = frame.gets or {}
                     frame.gets.setdefault(last, []).append(order.begin(key))
-                    readers.add(following.caller or following)
-                elif following.caller in readers:
-                    break
                 elif following.kind == "put" and following.params == first.params and frame.has_room(batch_keys):
                     frame.add(last := order.begin(key))
                 else:

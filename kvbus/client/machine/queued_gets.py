@@ -2,7 +2,7 @@
 
 Consecutive puts on a key share a frame, but a get between two puts would end the frame. If the get was issued before
 the first put is sent, it can take effect directly after that put, and then it can only return the put's value. The get
-therefore leaves the queue without being sent, and the following puts of other callers join the frame.
+therefore leaves the queue without being sent, and the following puts join the frame.
 
 A put that is already in flight cannot answer a get. Another client may have overwritten it before the get was issued.
 """
@@ -15,7 +15,9 @@ from typing import NamedTuple
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.batching import Frame
 from kvbus.client.replies import GetReply, Outcome, PutReply, RevisedGet
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, RequestTimeout
+
+_OVERTAKEN = "the put before this get has failed, and a later put on the key may have been applied; get the key again"
 
 
 class Resolution(NamedTuple):
@@ -33,12 +35,15 @@ def can_answer(put: Operation, get: Operation) -> bool:
 def resolve(frame: Frame, outcomes: Sequence[Outcome], retried: Container[Operation], now: float) -> Resolution:
     """Decide the gets of a frame from the outcomes of its puts, some of which are ``retried``.
 
-    A get whose put has failed is sent after all. It may then see a later put of the frame, which another caller issued.
+    A get whose put has failed is sent after all. It may then see a later put of the frame, so it fails instead if its
+    own caller has issued such a put.
     """
+    puts = [*enumerate(zip(frame.operations, outcomes, strict=True))]
+    last_applied = {(put.caller, put.key): place for place, (put, outcome) in puts if not _is_refusal(outcome)}
     # The latest put on each key that was not refused. A refused put leaves the key as it was.
     latest: dict[bytes | None, tuple[Operation, Outcome]] = {}
     resolution = Resolution([], [])
-    for put, outcome in zip(frame.operations, outcomes, strict=True):
+    for place, (put, outcome) in puts:
         if put in retried:
             resolution.retries.append(put)
             latest.pop(put.key, None)
@@ -48,6 +53,8 @@ def resolve(frame: Frame, outcomes: Sequence[Outcome], retried: Container[Operat
         for get in (frame.gets or {}).get(put, ()):
             if isinstance(reply, PutReply) and can_answer(source, get):
                 resolution.answers.append((get, _reply_of(source, reply)))
+            elif get.caller is not None and last_applied.get((get.caller, get.key), place) > place:
+                resolution.answers.append((get, RequestTimeout(_OVERTAKEN, details={"cause": "overtaken"})))
             else:
                 get.due = now
                 resolution.retries.append(get)

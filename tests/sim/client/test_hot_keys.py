@@ -57,9 +57,10 @@ class Observed:
 
 
 @pytest.mark.parametrize("keyspace", ["default", "cp"])
-def test_the_puts_and_gets_of_different_callers_take_one_request(world, key, keyspace):
+@pytest.mark.parametrize("is_one_caller", [False, True])
+def test_alternating_puts_and_gets_take_one_request(world, key, keyspace, is_one_caller):
     observed, values = Observed(world, keyspace), [b"%d" % number for number in range(50)]
-    puts, gets = observed.alternate(key, values)
+    puts, gets = observed.alternate(key, values, is_one_caller=is_one_caller)
     assert observed.sent == ["mput"]
     assert [get.result().value for get in gets] == values
     assert [(get.result().rev, get.result().ctx) for get in gets] == [
@@ -90,28 +91,32 @@ def test_a_get_is_sent_if_the_put_cannot_tell_its_reply(world, key, keyspace, pu
 
 @pytest.mark.parametrize("keyspace", ["default", "cp"])
 @pytest.mark.parametrize("position", range(3))
-def test_a_get_behind_a_refused_put_returns_the_earlier_value(world, key, keyspace, position):
+@pytest.mark.parametrize("is_one_caller", [False, True])
+def test_a_get_behind_a_refused_put_returns_the_earlier_value(world, key, keyspace, position, is_one_caller):
     observed, values = Observed(world, keyspace), [b"a", b"b", b"c"]
     observed.client.put(key, b"old")
     expected = [*values[:position], [b"old", *values][position], *values[position + 1 :]]
     values[position] = bytes(20_000)
-    puts, gets = observed.alternate(key, values)
+    puts, gets = observed.alternate(key, values, is_one_caller=is_one_caller)
     with pytest.raises(TooLarge):
         puts[position].result()
     assert [get.result().value for get in gets] == expected
 
 
-@pytest.mark.parametrize(("is_one_caller", "expected"), [(True, [b"a", b"b"]), (False, [b"b", b"b"])])
-def test_a_get_is_sent_after_an_unknown_outcome_and_sees_no_later_put_of_its_caller(
-    world, key, is_one_caller, expected
-):
+@pytest.mark.parametrize("is_one_caller", [False, True])
+def test_a_get_is_sent_after_an_unknown_outcome_unless_a_later_put_of_its_caller_has_one(world, key, is_one_caller):
     observed = Observed(world, "cp")
     observed.shell.loses_reply = lambda body: len(observed.sent) == 1 and {"rev", "revs"} & {*decode_map(body)}
     world.timeline.at(world.timeline.now + 1, lambda: observed.shell.reconnect(next(iter(observed.shell._connections))))
     puts, gets = observed.alternate(key, [b"a", b"b"], is_one_caller=is_one_caller)
     with pytest.raises(RequestTimeout):
         puts[0].result()
-    assert [get.result().value for get in gets] == expected
+    if is_one_caller:
+        with pytest.raises(RequestTimeout, match="a later put on the key may have been applied"):
+            gets[0].result()
+    else:
+        assert gets[0].result().value == b"b"
+    assert gets[1].result().value == b"b"
 
 
 @pytest.mark.asyncio
@@ -122,12 +127,13 @@ async def test_a_get_sees_no_later_put_of_its_task(kvbus_cluster, is_batch):
         await client.ping()
         kvbus_cluster.lose_next_reply()
         first = client.put("key", "first")
-        get = client.get_many(["key"]) if is_batch else asyncio.gather(client.get("key"))
-        later = client.put_many({"key": "later"}) if is_batch else client.put("key", "later")
+        get = client.get_many(["key"]) if is_batch else asyncio.gather(client.get("key"), return_exceptions=True)
+        later = client.put_many({"key": "later"}, raise_on_error=True) if is_batch else client.put("key", "later")
         asyncio.get_running_loop().call_later(1, client._transport._shell.reconnect, *client._machine.links.nodes)
-        await asyncio.wait([first, later])
-        assert isinstance(first.exception(), RequestTimeout)
-        assert (await get)[0].value == b"first"
+        outcomes = await asyncio.gather(first, later, return_exceptions=True)
+        assert isinstance(outcomes[0], RequestTimeout)
+        (overtaken,) = await get
+        assert overtaken.details == {"cause": "overtaken"}
 
 
 def test_a_get_reports_that_its_put_was_degraded(key):
