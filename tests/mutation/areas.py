@@ -90,7 +90,11 @@ AREAS = {
         ),
     ),
     "client": Area(
-        files=("kvbus/client/api/lease.py", "kvbus/client/machine/per_key_order.py"),
+        files=(
+            "kvbus/client/api/lease.py",
+            "kvbus/client/machine/caller_order.py",
+            "kvbus/client/machine/per_key_order.py",
+        ),
         tests=(
             *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
             *_in("unit/client", "test_lease_rules test_overlapping_operations test_overload_retries"),

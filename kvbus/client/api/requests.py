@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, TypeVar, cast
 
 from kvbus.client.api.operation import Operation
@@ -227,7 +227,7 @@ def transaction_keys(params: RequestParams) -> list[bytes]:
     return list(keys)
 
 
-def checked_keys(params: RequestParams) -> Container[bytes]:
+def checked_keys(params: RequestParams) -> Collection[bytes]:
     """Return the keys that a transaction names only in its conditions."""
     checked: dict[bytes, int] = {}
     # ``txn`` puts the conditions before the other fields that have keys.

@@ -8,7 +8,8 @@ matter: gets, deletes, increments, and writes that expect the same revision. Con
 sent in one frame (one request message), which also answers the gets between them (see :mod:`.queued_gets`).
 
 A transaction joins the queues of all its keys at once, and is sent when it is at the front of every queue. It shares
-a key that it only checks, so the fenced transactions of one lock run in parallel. A lock's renewal joins no queue.
+a key that it only checks, so the fenced transactions of one lock run in parallel (see :mod:`.caller_order`). A
+lock's renewal joins no queue.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import checked_keys, transaction_keys
 from kvbus.client.machine.batching import DEADLINE_SHARE, Frame
+from kvbus.client.machine.caller_order import CallerOrder
 from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.timeouts import is_past_halfway
 from kvbus.core.operations import OPERATIONS
@@ -44,6 +46,7 @@ class KeyOrders:
         self._keys: dict[Operation, tuple[list[bytes], Container[bytes]]] = {}
         # The keys for which each waiting transaction is still queued.
         self._awaited: dict[Operation, dict[bytes, None]] = {}
+        self._callers = CallerOrder()
 
     def begin(self, operations: Sequence[Operation], now: float) -> list[Operation]:
         """Set the deadlines of new operations and return those that may be sent. The others are queued."""
@@ -66,18 +69,25 @@ class KeyOrders:
                     operation.deadline = now + seconds
                     keys, checked = self._keys[operation] = transaction_keys(params), checked_keys(params)
                     _, awaited = order.reserve(keys, operation, checked)
+                    if has_lines := checked and operation.caller is not None:
+                        self._callers.add_transaction(operation, checked)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:
-                        ready.append(operation)
+                        ready += self._callers.admit(operation) if has_lines else (operation,)
                     continue
             operation.deadline = now + seconds
             key = operation.key
             if key is not None:
                 if key not in in_flight:
                     in_flight[key] = operation.kind
-                elif not order.try_start(key, operation.kind):
-                    order.wait(key, operation)
+                else:
+                    if self._callers.lines and operation.kind == "get":
+                        self._callers.add_get(operation)
+                    if order.try_start(key, operation.kind):
+                        ready += self._callers.admit(operation)
+                    else:
+                        order.wait(key, operation)
                     continue
             ready.append(operation)
         return ready
@@ -87,8 +97,11 @@ class KeyOrders:
         if not operations or (key := (operation := operations[0]).key) is None or not operation.params.is_ordered:
             return []
         order = self._orders[operation.params.keyspace]
+        ready: list[Operation] = []
         if operation.kind == TXN:
             keys, checked = self._keys.pop(operation)
+            if checked and operation.caller is not None:
+                ready += self._callers.ended(operation)
             if unreserved := self._awaited.pop(operation, None):
                 keys = [key for key in keys if key not in unreserved]
             freed = order.finish_transaction(keys, checked) if checked else order.finish(keys)
@@ -96,7 +109,6 @@ class KeyOrders:
             freed = order.finish((key,))
         else:
             freed = order.finish(cast("list[bytes]", [operation.key for operation in operations]))
-        ready: list[Operation] = []
         for key in freed:
             self._begin_next(order, key, ready)
         return ready
@@ -113,7 +125,7 @@ class KeyOrders:
                 if self._awaited[last]:
                     continue
                 del self._awaited[last]
-            ready.append(last)
+            ready += self._callers.admit(last)
 
     def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
         """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
@@ -163,7 +175,12 @@ class KeyOrders:
 
         Pass each transaction among them to :meth:`ended`, which releases the keys that it has reserved.
         """
-        overdue: dict[Operation, None] = {}
+        overdue = {each: None for each in self._callers.held if each.deadline <= now}
+        for operation in overdue:
+            del self._callers.held[operation]
+            if operation.kind == "get":
+                # This unblocks nothing, because the transaction that has held the get still shares the key.
+                self._orders[operation.params.keyspace].finish((operation.key or b"",))
         for order in self._orders.values():
             if order.has_waiting:
                 late = [(key, operation) for key, operation in order.waiting() if operation.deadline <= now]
@@ -189,7 +206,8 @@ class KeyOrders:
 
     def waiting(self) -> int:
         """Return the number of queued operations."""
-        return sum(1 for order in self._orders.values() if order.has_waiting for _ in order.waiting())
+        queued = sum(1 for order in self._orders.values() if order.has_waiting for _ in order.waiting())
+        return queued + len(self._callers.held)
 
 
 def _are_interchangeable(one: Operation, other: Operation) -> bool:

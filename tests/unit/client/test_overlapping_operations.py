@@ -1,6 +1,7 @@
 """Two operations on one key are in flight together only if their order cannot matter, or one frame keeps it."""
 
 from itertools import product
+from random import Random
 
 import pytest
 
@@ -116,3 +117,65 @@ def test_operation_that_has_failed_in_the_queue_is_never_sent(is_transaction, is
     if is_transaction:
         assert order.ended([queued]) == []
     assert [order.ended([each]) for each in (first, second)] == [[], []]
+
+
+def fenced(caller, written, fences=(b"key",), **options):
+    return call("txn", caller, key=written, expect=tuple((key, 1) for key in fences), put=((written, b""),), **options)
+
+
+def test_waiting_transaction_holds_only_the_later_ones_of_its_caller_and_only_until_it_is_sent():
+    order = KeyOrders()
+    draft, final, done, last = (fenced("task", key) for key in (b"data", b"data", b"done", b"last"))
+    others = [fenced("other task", b"a"), fenced(None, b"b"), fenced("task", b"c", [b"other"]), call("get", "reader")]
+    assert order.begin([draft, final, done, last, *others], 0.0) == [draft, *others]
+    assert order.waiting() == 3
+    assert order.ended([draft]) == [final, done, last]
+
+
+def test_get_waits_for_the_earlier_transactions_of_its_caller_and_holds_no_later_one():
+    order, first, second, later = KeyOrders(), *(fenced("task", key) for key in (b"a", b"b", b"c"))
+    get = call("get", "task")
+    assert order.begin([first, second, get, later], 0.0) == [first, second, later]
+    assert [order.ended([each]) for each in (second, first, later)] == [[], [get], []]
+
+
+def test_held_operation_fails_at_its_own_deadline_and_frees_its_keys():
+    order, draft, final, put = KeyOrders(), fenced("task", b"data"), fenced("task", b"data"), call("put")
+    hasty = [fenced("task", b"done", deadline_ms=100), call("get", "task", deadline_ms=100)]
+    done = fenced("task", b"done")
+    assert order.begin([draft, final, *hasty, done, put], 0.0) == [draft]
+    assert order.overdue(0.2) == hasty
+    assert [order.ended([each]) for each in (hasty[0], draft, final, done)] == [[], [final, done], [], [put]]
+
+
+def random_call(rng):
+    caller, deadline_ms = rng.choice("ab"), rng.choice([2000, 6000, 10**6, 10**6])
+    written, *others = rng.sample([b"w", b"x", b"y", b"z", b"fence"], rng.randint(1, 3))
+    if not others:
+        return call(rng.choice(["get", "get", "put"]), caller, key=written, deadline_ms=deadline_ms), {written}
+    return fenced(caller, written, others, deadline_ms=deadline_ms), {written, *others}
+
+
+def test_random_calls_all_end_and_none_overtakes_a_transaction_of_its_caller():
+    for seed in range(300):
+        rng, order = Random(seed), KeyOrders()
+        keys = dict(random_call(rng) for _ in range(12))
+        calls, sent, ended = [*keys], [], []
+        unsubmitted = [*calls]
+        for now in range(100):
+            ready = order.begin(unsubmitted[:3], now)
+            del unsubmitted[:3]
+            ended += (overdue := order.overdue(now))
+            ready += [each for failed in overdue if failed.kind == "txn" for each in order.ended([failed])]
+            if in_flight := [each for each in sent if each not in ended]:
+                ended.append(rng.choice(in_flight))
+                ready += order.ended(ended[-1:])
+            for each in ready:
+                for earlier in calls[: calls.index(each)]:
+                    if (earlier.kind, earlier.caller) == ("txn", each.caller) and keys[earlier] & keys[each]:
+                        assert earlier in ended or (each.kind == "txn" and earlier in sent), seed
+                assert each not in (*sent, *ended), seed
+                sent.append(each)
+        assert sorted(ended, key=calls.index) == calls, seed
+        assert not any(vars(order._callers).values()), seed
+        assert not order._orders["default"].open, seed
