@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import Any
 
@@ -27,6 +28,9 @@ from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, plain_ou
 from kvbus.client.settings import ClientSettings
 from kvbus.errors import ClientError, RequestTimeout
 from kvbus.rejections import rejected_field
+
+_SMOOTHING = 1 / 8
+"""The weight of the latest call in the average duration, as in TCP's estimate of the round-trip time."""
 
 
 class _Call:
@@ -55,6 +59,8 @@ class RetryingMachine(ClientMachine):
         self._time = 0.0
         # Whether the latest call has got a prompt result, so that no failover explains a long queue.
         self._is_healthy = False
+        # The average duration of the calls that have got a prompt result.
+        self._call_seconds = 0.0
         # The running calls, by their first operation.
         self._running: dict[Operation, _Call] = {}
         self._settled: list[Attempt] = []
@@ -127,13 +133,24 @@ class RetryingMachine(ClientMachine):
     def _needs_call(self, operation: Operation) -> bool:
         """Return whether to repeat an operation of a CP keyspace.
 
-        Repeated puts on one key take a round trip each. If they arrive faster, the queue would begin to refuse them at
-        half of their deadline. They are then left to the base class, which sends them once, in a shared frame.
+        Repeated puts on one key take a round trip each. If their queue is too long for that, they are left to the
+        base class after half of their deadline. It sends them once, in a shared frame.
         """
         if not can_repeat(operation):
             return False
         is_late = operation.kind == "put" and is_past_halfway(operation, self._time)
-        return not (is_late and self._is_healthy and self._key_orders.has_queue(operation))
+        return not (is_late and self._is_healthy and self._is_queue_too_long(operation))
+
+    def _is_queue_too_long(self, put: Operation) -> bool:
+        """Return whether one call after the other would leave an operation too little time to replace a lost reply."""
+        queue, needed_until = self._key_orders.queue_behind(put), self._time + FIRST_ATTEMPT_SECONDS
+        for operation in chain((put,), queue) if queue else ():
+            # A put usually answers the gets behind it.
+            if operation.kind != "get":
+                needed_until += self._call_seconds
+            if needed_until > operation.deadline:
+                return True
+        return False
 
     def _start_call(self, operations: Sequence[Operation]) -> None:
         first, frame = operations[0], Frame(ANY_NODE)
@@ -188,6 +205,8 @@ class RetryingMachine(ClientMachine):
     def _complete(self, call: _Call, outcomes: Sequence[Outcome]) -> None:
         is_prompt = self._time < call.started_at + FIRST_ATTEMPT_SECONDS
         self._is_healthy = is_prompt and not isinstance(outcomes[0], (RequestTimeout, *TEMPORARY))
+        if self._is_healthy:
+            self._call_seconds += (self._time - call.started_at - self._call_seconds) * _SMOOTHING
         if isinstance(outcomes[0], RequestTimeout):
             for operation in call.frame.operations:
                 self._shed_queue(operation, call.started_at, self._time)

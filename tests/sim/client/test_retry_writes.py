@@ -245,6 +245,26 @@ def test_the_puts_and_gets_of_a_hot_key_share_requests(world, key, keyspace, exp
     assert [request["op"] for request in faulty.requests if {"key", "keys", "put"} & {*request}] == expected
 
 
+@pytest.mark.parametrize(("deadline_share", "is_repeatable"), [(0.7, True), (1.5, False)])
+@pytest.mark.parametrize("has_gets", [False, True])
+def test_queued_puts_lose_their_ids_only_if_they_would_miss_their_deadline(
+    world, key, deadline_share, is_repeatable, has_gets
+):
+    faulty = Faulty(world, "keys")
+    faulty._shell.reply_delay_seconds = 0.05
+    faulty.client.put(key, "warm")
+    started_at = world.timeline.now
+    faulty.client.put(key, "timed")
+    count = int(deadline_share * 10 / (world.timeline.now - started_at))
+    with faulty.client.pipeline() as pipeline:
+        for number in range(count):
+            pipeline.put(key, str(number), deadline_ms=10_000)
+            if has_gets:
+                pipeline.get(key, deadline_ms=10_000)
+    assert faulty.other.get(key).value == b"%d" % (count - 1)
+    assert any(request["op"] == "mput" for request in faulty.requests) is not is_repeatable
+
+
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_reply_shows_that_a_keyspace_is_no_longer_ap(world, key, count):
     faulty = Faulty(world, "keys")
