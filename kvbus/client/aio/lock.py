@@ -51,11 +51,12 @@ class AsyncLock(LockState):
         super().__init__(caller, settings)
         self._perform = perform
         self._renewer: asyncio.Task[None] | None = None
+        self._acquisition: asyncio.Future[None]
 
     async def acquire(self) -> bool:
         """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
 
-        If the call is cancelled, it first removes the key that it may have written.
+        If the call is cancelled, it leaves the key that it may have written to another waiter, or removes it.
 
         Returns:
             True, as the locks of ``asyncio`` do. A call that does not get the lock raises.
@@ -66,15 +67,23 @@ class AsyncLock(LockState):
             WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
-        lease = self._new_lease(_Wakeup())
+        self._acquisition = asyncio.ensure_future(self._perform(self._new_lease(_Wakeup()).acquire()))
         try:
-            await self._perform(lease.acquire())
+            # A cancelled waiter may replace the acquisition with its own.
+            while not self._acquisition.done():
+                await asyncio.wait([self._acquisition])
+            self._acquisition.result()
         except GeneratorExit:
             # A coroutine that is being garbage-collected cannot await.
             raise
         except BaseException:
-            await self._release(lease)
+            if not self._acquisition.done() and isinstance(heir := self._lease.pass_on(), AsyncLock):
+                self._lease, heir._lease = heir._lease, self._lease
+                self._acquisition, heir._acquisition = heir._acquisition, self._acquisition
+            self._acquisition.cancel()
+            await self._release(self._lease)
             raise
+        lease = self._lease
         # The renewals outlive the caller's request, so they must not inherit its context, such as its trace.
         self._renewer = asyncio.create_task(self._renew(self._perform, lease), name="kvbus-lock", context=Context())
         return True

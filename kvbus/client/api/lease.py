@@ -197,25 +197,39 @@ class Lease:
     def acquire(self) -> Procedure[None]:
         """Wait in the client's queue until the lock is acquired. The caller must run :meth:`release` if this fails."""
         timeout_ms, now, queue = self._settings.timeout_ms, self._clock(), self._queue
-        deadline = inf if timeout_ms is None else now + timeout_ms / 1000
-        waiter = self._waiter = Waiter(self._wakeup, now, deadline)
+        waiter = self._waiter = Waiter(self, self._wakeup, now, inf if timeout_ms is None else now + timeout_ms / 1000)
         queue.join(waiter, self._key, self._turns.resume(self._key_id, now))
         while True:
-            if (due_at := min(queue.due_at(waiter, now), deadline)) > now:
+            if (due_at := min(queue.due_at(waiter, now), waiter.deadline)) > now:
                 yield Pause(max(due_at - now, _MIN_PAUSE_SECONDS), waiter.wakeup)
                 now = self._clock()
                 continue
-            is_last = now >= deadline
+            is_last = now >= waiter.deadline
             if is_last and queue.is_in_vain(waiter):
                 break
-            if (yield from self._attempt(waiter, max(deadline, now + _MIN_REQUEST_SECONDS), is_last)):
+            if (yield from self._attempt(waiter, max(waiter.deadline, now + _MIN_REQUEST_SECONDS), is_last)):
                 self._is_active, self._acquired_at, self._turn = True, self._clock(), queue.begin_turn(self._key)
                 self._stop_waiting()
                 return
-            if (now := self._clock()) >= deadline:
+            if (now := self._clock()) >= waiter.deadline:
                 break
+        queue.record_timeout(waiter, now)
         reason = queue.failure or ("another client holds it" if len(self._keys) == 1 else "all permits are taken")
         raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from queue.failure
+
+    def pass_on(self) -> LockState | None:
+        """Give this lease to the next waiter with equal settings if it has a request in flight. Return the new owner.
+
+        In an overload, the first waiter is also the next one to be cancelled. If its request were discarded or undone
+        each time, nobody would get a key. The caller must exchange the leases of the two owners, and end its new one.
+        """
+        if (waiter := self._waiter) is not None and (waiter.is_polling or waiter.is_claiming):
+            for heir in self._queue.behind(waiter):
+                other: Lease = heir.lease
+                if other._settings == self._settings and not other._written and other._owner is not None:
+                    waiter.joined_at, waiter.deadline, self._owner = heir.joined_at, heir.deadline, other._owner
+                    return other._owner()
+        return None
 
     def _attempt(self, waiter: Waiter, deadline: float, is_last: bool) -> Procedure[bool]:
         """Try to acquire a key. A temporary error is logged once for all waiters, and counts as a failed attempt."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from itertools import dropwhile
 from math import inf
 from threading import RLock
 from typing import Any, Protocol
@@ -22,6 +23,7 @@ from kvbus.errors import ClientError
 FIRST_POLL_SECONDS = 0.01
 STALL_SECONDS = 1.0
 """Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
+_SPARE_SHARE = 0.25
 
 
 class Wakeup(Protocol):
@@ -36,14 +38,14 @@ class Waiter:
     """One call of ``acquire``.
 
     Attributes:
-        yields_until: The time after which the waiter leaves no key to other clients, because its timeout is near.
+        lease: The lease that the call acquires.
         poll_at: The time of the poll that shows whether the waiter's own write was applied, if that is unknown.
     """
 
-    __slots__ = ("is_claiming", "is_polling", "joined_at", "poll_at", "wakeup", "yields_until")
+    __slots__ = ("deadline", "is_claiming", "is_polling", "joined_at", "lease", "poll_at", "wakeup")
 
-    def __init__(self, wakeup: Wakeup | None, joined_at: float, deadline: float) -> None:
-        self.wakeup, self.joined_at, self.yields_until = wakeup, joined_at, (joined_at + deadline) / 2
+    def __init__(self, lease: Any, wakeup: Wakeup | None, joined_at: float, deadline: float) -> None:
+        self.lease, self.wakeup, self.joined_at, self.deadline = lease, wakeup, joined_at, deadline
         self.poll_at = inf
         self.is_claiming = self.is_polling = False
 
@@ -66,6 +68,8 @@ class WaitQueue:
         self.failure: ClientError | None = None
         self._opened_at = self._seen_since = now
         self._poll_at = self._polled_at = -inf
+        # The latest time at which the first waiter of a backlog has timed out.
+        self._overloaded_at = -inf
         self._pause_seconds = FIRST_POLL_SECONDS
         # The values that the latest poll has found. They have not changed since ``_seen_since``.
         self._seen: Mapping[bytes, bytes | None] = {}
@@ -92,6 +96,11 @@ class WaitQueue:
             if waiter.is_polling:
                 self._poll_at = -inf
             self._wake_first()
+
+    def behind(self, waiter: Waiter) -> Iterator[Waiter]:
+        """Yield the later waiters that have no request in flight. No other thread may use the queue meanwhile."""
+        later = dropwhile(lambda each: each is not waiter, self._waiters)
+        return (each for each in later if not (each.is_polling or each.is_claiming))
 
     def due_at(self, waiter: Waiter, now: float) -> float:
         """Return the time at which ``waiter`` should claim a key or poll, unless it is woken before."""
@@ -156,6 +165,12 @@ class WaitQueue:
         """Record that another holder has taken a key that seemed free."""
         self._taken_at[key] = now
 
+    def record_timeout(self, waiter: Waiter, now: float) -> None:
+        """Record that a waiter has not got a key in time."""
+        with self._lock:
+            if len(self._waiters) > 1 and next(iter(self._waiters)) is waiter:
+                self._overloaded_at = now
+
     def begin_turn(self, key: bytes) -> LockTurn:
         """Return the turn of the lease that has acquired ``key``."""
         with self._lock:
@@ -177,7 +192,24 @@ class WaitQueue:
         turn, since = self._turns.get(key, (None, 0.0))
         if turn is None or not turn.yield_seconds:
             return free_since
-        return min(free_since + poll_seconds(turn.held_seconds), since + turn.yield_seconds, waiter.yields_until)
+        until = self._yields_until(waiter, turn)
+        return min(free_since + poll_seconds(turn.held_seconds), since + turn.yield_seconds, until)
+
+    def _yields_until(self, waiter: Waiter, turn: LockTurn) -> float:
+        """Return the time after which ``waiter`` leaves no key to other clients, because its timeout is near.
+
+        That is half of its timeout. However, the first waiter of a backlog is always late, so it still pauses after a
+        turn. The pauses during its wait use only a share of its time left, unless the turn has met a competitor or the
+        backlog times out anyway.
+        """
+        halfway, waited_seconds = (waiter.joined_at + waiter.deadline) / 2, turn.released_at - waiter.joined_at
+        if waited_seconds <= 0:
+            return halfway
+        seconds = poll_seconds(turn.held_seconds)
+        if not turn.waited_seconds and self._overloaded_at < turn.released_at - turn.held_seconds / 2:
+            pauses = 1 + waited_seconds / turn.held_seconds
+            seconds = min(seconds, (waiter.deadline - turn.released_at) * _SPARE_SHARE / pauses)
+        return max(halfway, turn.released_at + seconds)
 
     def _first(self) -> Waiter | None:
         return next((waiter for waiter in self._waiters if not waiter.is_claiming), None)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvbus import ClientError, LockLost, LockTimeout
+from kvbus import ClientError, LockLost, LockTimeout, lock_value
 
 pytestmark = [
     pytest.mark.asyncio,
@@ -112,6 +112,78 @@ async def test_a_client_with_waiters_leaves_permits_to_another_client(kvbus_clus
                 pass
         assert all(each.cancel() for each in workers)
         await asyncio.wait(workers)
+
+
+@pytest.mark.parametrize("tasks", [20, 200], ids=["late backlog", "backlog that times out"])
+async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cluster, tasks):
+    async def work(client):
+        await asyncio.sleep(random.uniform(0, 2))
+        while True:
+            with suppress(LockTimeout):
+                async with new_lock(client, 3, timeout_ms=5000):
+                    holders.append(client)
+                    await asyncio.sleep(random.uniform(0.4, 0.6))
+
+    async with kvbus_cluster.async_client() as busy, kvbus_cluster.async_client() as other:
+        holders, workers = [], [asyncio.create_task(work(busy)) for _ in range(tasks)]
+        await asyncio.sleep(7)
+        holders.clear()
+        workers += [asyncio.create_task(work(other)) for _ in range(20)]
+        await asyncio.sleep(15)
+        assert all(each.cancel() for each in workers)
+        await asyncio.wait(workers)
+    assert min(map(holders.count, (busy, other))) > len(holders) / 4
+
+
+async def test_a_client_without_a_competitor_meets_timeouts_that_leave_no_time_to_yield(kvbus_cluster):
+    async def work():
+        for _ in range(40):
+            async with new_lock(client, None, timeout_ms=120):
+                await asyncio.sleep(0.01)
+
+    async with kvbus_cluster.async_client() as client:
+        await client.get("{a}")
+        assert await asyncio.gather(*(work() for _ in range(6)), return_exceptions=True) == [None] * 6
+
+
+@pytest.mark.kvbus(mode="sim", nodes=3, keyspaces={"default": {"mode": "cp", "placement": "tags"}})
+@pytest.mark.parametrize("size", [None, 2])
+async def test_cancelled_waiters_cost_the_others_no_more_than_those_that_time_out(kvbus_cluster, size):
+    async def request(number, timeout_ms, cancel_seconds):
+        await asyncio.sleep(number / 100)
+        lock = new_lock(client, size, timeout_ms=timeout_ms)
+        with suppress(TimeoutError, LockTimeout):
+            async with asyncio.timeout(cancel_seconds):
+                await lock.acquire()
+            await asyncio.sleep(0.05)
+            await lock.release()
+            return True
+        return False
+
+    kvbus_cluster.delay("* -> *", ms=10)
+    async with kvbus_cluster.async_client() as client:
+        served = []
+        for limits in [(300, None), (None, 0.3), (10_000, 0.3)]:
+            served.append(sum(await asyncio.gather(*(request(number, *limits) for number in range(200)))))
+            assert await held_keys(client) == 0
+    assert min(served[1:]) >= 0.8 * served[0] > 0
+
+
+@pytest.mark.parametrize("value", ["first", "second"])
+async def test_the_waiter_behind_a_cancelled_write_holds_the_lock_with_its_own_value(kvbus_cluster, caplog, value):
+    async with kvbus_cluster.async_client() as client:
+        waiters = [asyncio.create_task(new_lock(client, None, value="first").acquire())]
+        lock, submit = new_lock(client, None, value=value), client._call_order.submit
+        waiters.append(asyncio.create_task(lock.acquire()))
+        client._call_order.submit = lambda each: (each.kind == "cas" and waiters[0].cancel(), submit(each))[1]
+        assert await waiters[1]
+        assert waiters.pop(0).cancelled()
+        await asyncio.sleep(TTL_MS / 2000)
+        stored = await client.get("{a}")
+        assert (lock_value(stored.value), stored.rev, lock.is_held) == (value.encode(), lock.token, True)
+        client._call_order.submit = submit
+        await lock.release()
+        assert (await held_keys(client), caplog.messages) == (0, [])
 
 
 async def test_waiters_that_give_up_do_not_hold_up_the_next_one(kvbus_cluster):
