@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import getrandbits, random
+from threading import get_ident
 from time import monotonic, sleep
 from typing import Self
 
@@ -218,7 +219,7 @@ class Client(BlockingOperations):
             with shared_poller.lock:
                 self._begin_change(shared_poller)
                 self._sockets.close()
-                self._is_changing = False
+                shared_poller.changer = None
                 shared_poller.notify_completed()
         finally:
             # The order matters, because a signal handler may raise between these statements.
@@ -249,21 +250,21 @@ class Client(BlockingOperations):
         self._sockets = SocketPool(
             self._machine, self._register, self._unregister, Credentials(self._client_settings.key)
         )
-        # Set these last, because a signal handler may raise during the statements above.
-        self._process, self._is_changing = os.getpid(), False
+        # Set this last, because a signal handler may raise during the statements above.
+        self._process = os.getpid()
 
     def _open_poller(self) -> SelectPoller:
         """Return the poller in which calls wait. ``benchmarks.request_cost`` overrides it to wait in virtual time."""
         return open_poller()
 
     def _begin_change(self, shared_poller: SharedPoller) -> None:
-        """Mark the start of an update to the client's state. The caller resets ``_is_changing`` afterwards.
+        """Mark the start of an update to the client's state. The caller resets ``changer`` afterwards.
 
-        If the flag is already set, a signal handler raised an exception during an earlier update, and requests or
+        If it is already set, a signal handler raised an exception during an earlier update, and requests or
         replies may have been lost. The client then reconnects and resends its reads. Writes in flight fail with an
         unknown outcome.
         """
-        if self._is_changing:
+        if shared_poller.changer:
             self._sockets.abandon()
             abandoned = self._machine
             self._connect()
@@ -274,7 +275,7 @@ class Client(BlockingOperations):
                     operation.settle(unknown_outcome("a signal handler interrupted the client", "interrupted"))
                 else:
                     self._machine.submit(operation)
-        self._is_changing = True
+        shared_poller.changer = get_ident()
 
     def _wait_until(self, condition: Callable[[], bool], new_watch: Watch | None = None) -> None:
         """Start ``new_watch`` if it is given, and poll the network until ``condition`` holds."""
@@ -295,9 +296,11 @@ class Client(BlockingOperations):
         call = call or Call(operations)
         try:
             shared_poller.enter(call)
-            is_busy = shared_poller.returning or shared_poller.lock.locked()
-            is_ordinary = is_busy and operations and process == self._process and not self._closed
-            if not (is_ordinary and shared_poller.postpone_sending()):
+            if not (
+                (shared_poller.returning or shared_poller.lock.locked())
+                and (operations and process == self._process and not self._closed)
+                and shared_poller.postpone_sending()
+            ):
                 self._start_call(shared_poller, call, new_watch, process)
                 if self._closed and not operations and new_watch is None:
                     return
@@ -405,7 +408,7 @@ class Client(BlockingOperations):
                 for connection in readable:
                     self._sockets.read_replies(connection)
             self._poll_timeout_seconds = self._sockets.poll_timeout()
-        self._is_changing = False
+        shared_poller.changer = None
         shared_poller.notify_completed()
 
     def _register(self, connection: DealerConnection) -> None:

@@ -104,6 +104,7 @@ class SharedPoller:
         returning: The complete calls whose threads have been woken, but have not run yet.
         has_unsent: Whether a thread has left its operations queued.
         polls: The number of polls that a leader has completed.
+        changer: The thread that is updating the client's state under the lock, or whose update was interrupted.
     """
 
     def __init__(self) -> None:
@@ -114,6 +115,7 @@ class SharedPoller:
         self.returning: set[Call] = set()
         self.has_unsent = False
         self.polls = 0
+        self.changer: int | None = None
         # The value of ``polls`` at which the leader was last found stalled.
         self._stalled_at = -1
         self._is_stuck = False
@@ -181,12 +183,19 @@ class SharedPoller:
         """Wait until the lock is free. Return True if a signal handler seems to have interrupted its holder."""
         if get_ident() == main_thread().ident:
             return False
-        is_free = self.lock.acquire(timeout=_STAND_IN_SECONDS if self._is_stuck else _STUCK_LOCK_SECONDS)
-        if is_free:
-            self.lock.release()
-        else:
-            self._is_stuck = True
-        return not is_free
+        while True:
+            suspect = self._main_call()
+            if self.lock.acquire(timeout=_STAND_IN_SECONDS if self._is_stuck else _STUCK_LOCK_SECONDS):
+                self.lock.release()
+                return False
+            if suspect is not None and suspect is self._main_call():
+                self._is_stuck = True
+                return True
+
+    def _main_call(self) -> Call | None:
+        """Return the call in which the main thread may hold the lock. Signal handlers run only in that thread."""
+        main = main_thread().ident or 0
+        return self._calls.get(main) if self.changer in (None, main) else None
 
     def in_flight(self) -> list[Operation]:
         """Return the submitted operations that threads are still waiting for. The caller must hold the lock."""

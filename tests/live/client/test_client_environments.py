@@ -262,8 +262,35 @@ def test_a_call_in_flight_ends_at_its_deadline_while_a_signal_handler_holds_the_
         put = worker.submit(client.put, "k", "w", deadline_ms=1000)
         (poller,) = client._pollers.values()
         wait_for(poller.in_flight)
+        poller.enter(shared_polling.Call(()))
         with poller.lock:
             assert isinstance(put.exception(timeout=10), RequestTimeout)
+        poller.leave()
+
+
+@pytest.mark.usefixtures("short_stalls")
+@pytest.mark.parametrize("is_main_in_call", [False, True])
+def test_a_slow_thread_that_holds_the_lock_opens_no_further_client(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_main_in_call: bool
+) -> None:
+    def flush_slowly(machine: ClientMachine, now: float) -> Any:
+        if threading.current_thread().name.startswith("slow") and not is_slow.is_set():
+            is_slow.set()
+            time.sleep(0.3)
+        return flush(machine, now)
+
+    flush, is_slow = ClientMachine.flush, threading.Event()
+    with ThreadPoolExecutor(1, "slow") as slow, ThreadPoolExecutor(1) as other, Client(node.address) as client:
+        client.put("k", "v")
+        monkeypatch.setattr(ClientMachine, "flush", flush_slowly)
+        monkeypatch.setattr(client, "_run_on_new_client", (separate := []).append)
+        puts = [slow.submit(client.put, "a", "v")]
+        assert is_slow.wait(10)
+        puts.append(other.submit(client.put, "b", "v"))
+        if is_main_in_call:
+            client.put("c", "v")
+        assert [put.exception(timeout=10) for put in puts] == [None, None]
+        assert separate == []
 
 
 def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
