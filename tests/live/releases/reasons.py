@@ -1,4 +1,4 @@
-"""The reasons for which a row of the table may differ from an earlier release.
+"""The reasons for which a row of the table or of the concurrent programs may differ from an earlier release.
 
 Only a wrong result may be corrected, and only a refused call may begin to work. A new reason must say which it is.
 """
@@ -73,9 +73,24 @@ _SINCE_BOTH = [
     ),
     Reason(r"\(\w+ := .*acquire", "None", "True", "`if lock.acquire():` skipped the work and kept the lock."),
 ]
+_SINCE_0_9 = [
+    Reason("guarded transactions.*: order", "changed", "kept", "A transaction overtook an earlier one of its caller."),
+    Reason("burst with retries", "several fail", "all succeed", "Puts that fit into their deadline were not repeated."),
+    Reason("clients that share permits", "one is starved", "both get", "A backlog with timeouts kept all permits."),
+    Reason("cancelled waiters", "none is served", "some are served", "Each cancelled waiter undid its write."),
+    Reason("restart of the only owner", "several fail", "all succeed", "The witness kept the lead of Raft groups."),
+]
 
-REASONS = {"2453fcea": _SINCE_0_7 + _SINCE_BOTH, "7a5964f4": _SINCE_0_8 + _SINCE_BOTH}
-"""The reasons by the commit of each release, which are 0.7.0 and 0.8.0."""
+REASONS = {"2453fcea": _SINCE_0_7 + _SINCE_BOTH, "7a5964f4": _SINCE_0_8 + _SINCE_BOTH, "6380b92f": _SINCE_0_9}
+"""The reasons by the commit of each release, which are 0.7.0, 0.8.0 and 0.9.0."""
+_SLOWDOWN, _NOISE_SECONDS = 3, 0.1
+
+
+def _differs(row, old, new):
+    """A virtual time differs only if it is several times as long, because each release has its own timing."""
+    if row.endswith(": seconds") and new != "missing":
+        return float(new) > _SLOWDOWN * float(old) + _NOISE_SECONDS
+    return old != new
 
 
 def unexplained(release, before, now):
@@ -84,5 +99,5 @@ def unexplained(release, before, now):
     return {
         row: f"{old} became {new}"
         for row, old, new in results
-        if old != new and not any(reason.explains(row, old, new) for reason in REASONS[release])
+        if _differs(row, old, new) and not any(reason.explains(row, old, new) for reason in REASONS[release])
     }

@@ -1,4 +1,4 @@
-"""One table of calls, models and command lines gives the same results as in the earlier releases."""
+"""A table of single calls and a set of concurrent programs give the same results as in the earlier releases."""
 
 import json
 from contextlib import closing
@@ -14,6 +14,8 @@ from tests.tidy.tree import CHECKOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 CURRENT = "current"
+WITHOUT_PROGRAMS = ("2453fcea",)
+"""The concurrent programs are compared from version 0.8.0 on."""
 SETTINGS = """
 [keyspaces]
 default = {}
@@ -24,15 +26,35 @@ one = {mode = "cp", placement = "one"}
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
-    """A function that runs the table, or some of its sections, with one version's client on a version's new node."""
+def source_of(tmp_path_factory):
+    """A function that returns the directory with a version's source."""
 
     @cache
-    def source_of(version):
+    def extracted(version):
         if version == CURRENT:
             return CHECKOUT
         extract(version, source := tmp_path_factory.mktemp("source") / version)
         return source
+
+    return extracted
+
+
+@pytest.fixture(scope="module")
+def program_results(tmp_path_factory, source_of):
+    """A function that runs the concurrent programs in a version's simulator."""
+
+    @cache
+    def run(version):
+        output = tmp_path_factory.mktemp("programs") / "rows.json"
+        run_python_with(source_of(version), Path(__file__).with_name("programs.py"), output)
+        return json.loads(output.read_text())
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory, source_of):
+    """A function that runs the table, or some of its sections, with one version's client on a version's new node."""
 
     @cache
     def run(client, node, *sections):
@@ -58,6 +80,25 @@ def test_the_table_finds_the_breaks_of_version_0_8(results):
         "model: outdated total, alone",
         'plain.page(reverse=True, cursor="uu8HJAACcGxhaW4vYw")',
         "one: collection.page(reverse=None)",
+    }
+
+
+@pytest.mark.parametrize("release", [each for each in REASONS if each not in WITHOUT_PROGRAMS])
+def test_each_difference_of_a_concurrent_program_has_a_reason(program_results, release):
+    before = program_results(release)
+    assert len(before) > 250
+    assert unexplained(release, before, program_results(CURRENT)) == {}
+
+
+def test_the_concurrent_programs_find_the_breaks_of_version_0_9(program_results):
+    broken = unexplained("7a5964f4", program_results("7a5964f4"), program_results("6380b92f"))
+    assert broken.keys() >= {
+        "puts and gets of one key[distant nodes-cp], pipeline, no loss: seconds",
+        "guarded transactions[near nodes], pipeline, no loss: order",
+        "burst with retries and a late lost reply[distant nodes]: outcomes",
+        "clients that share permits[near nodes]: outcomes",
+        "cancelled waiters of an overloaded lock[distant nodes]: outcomes",
+        "restart of the only owner[witness]: outcomes",
     }
 
 
