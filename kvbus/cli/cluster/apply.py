@@ -8,6 +8,7 @@ from typing import cast
 
 import typer
 
+from kvbus.cli.cluster.keyspace_request import set_keyspace
 from kvbus.cli.cluster.switch import switch_keyspace
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr
@@ -16,8 +17,6 @@ from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import BUILT_IN, reported_capabilities
 from kvbus.errors import ConfigError
 from kvbus.plugins import installed_modes
-
-_DEADLINE_MS = 15_000
 
 Show = Callable[[str], object]
 
@@ -80,7 +79,7 @@ def perform(connection: ClusterConnection, steps: Sequence[Step], show: Show, *,
             if step.action == "switch":
                 show(_switch(connection, step, lambda _: None, keeps_newest, is_preview=False))
             else:
-                connection.client.admin("keyspace", {"name": step.keyspace, **step.settings}, deadline_ms=_DEADLINE_MS)
+                set_keyspace(connection, step.keyspace, step.settings)
                 show(f"{'added' if step.action == 'add' else 'updated'} keyspace {step.keyspace}")
         except BaseException:
             print_stderr(

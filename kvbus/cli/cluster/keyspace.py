@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from kvbus.cli.cluster.keyspace_request import DEADLINE_MS, set_keyspace
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
@@ -21,7 +22,6 @@ from kvbus.core.keyspace_settings import SETTINGS, non_default_settings
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
 app = typer.Typer(help="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
-_DEADLINE_MS = 15_000
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
 _LEVELS = "a number, or a level such as local_quorum."
@@ -197,7 +197,7 @@ def change(
         _require_accepted(connection)
         if has_mode := connection.keyspaces.get(name, {}).get("mode") == mode:
             if given and not preview:
-                connection.client.admin("keyspace", {"name": name, **given}, deadline_ms=_DEADLINE_MS)
+                set_keyspace(connection, name, given)
         else:
             switched = switch_keyspace(
                 connection,
@@ -280,7 +280,7 @@ def drop(
         if not yes:
             _confirm_drop(name, str(connection.hello["cluster"]))
         fields = {"name": name, "generation": connection.keyspaces[name].get("generation", 0)}
-        connection.client.admin("drop_keyspace", fields, deadline_ms=_DEADLINE_MS)
+        connection.client.admin("drop_keyspace", fields, deadline_ms=DEADLINE_MS)
     text = f"dropped keyspace {name}; each node frees its disk space in the background, once it can write to its disk"
     print_result(output, {"keyspace": name}, text)
 
@@ -307,8 +307,7 @@ def _request_change(
             raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
         if not is_new and not exists:
             raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
-        fields = {"name": name, **{key: value for key, value in settings.items() if value is not None}}
-        connection.client.admin("keyspace", fields, deadline_ms=_DEADLINE_MS)
+        set_keyspace(connection, name, {key: value for key, value in settings.items() if value is not None})
     text = f"added keyspace {name}; use it with --ks {name}" if is_new else f"updated keyspace {name}; see kvbus status"
     print_result(output, {"keyspace": name}, text)
 

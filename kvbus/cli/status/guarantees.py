@@ -45,7 +45,7 @@ def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
-    if all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs):
+    if reads_see_writes(r, w, replicas):
         return "the last write"
     if len(dcs) > 1 and all(_quorums_overlap(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"
@@ -55,6 +55,12 @@ def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
         # The text says "usually" because remote replicas count towards the quorum if local ones are unreachable.
         return "usually the last write in its data centre"
     return "possibly stale data"
+
+
+def reads_see_writes(r: int | str, w: int | str, replicas: ReplicaSet) -> bool:
+    """Return whether every read quorum overlaps every write quorum, from whichever data centres they are counted."""
+    dcs = replicas.dc_masks
+    return all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs)
 
 
 def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:

@@ -20,7 +20,7 @@ def world(monkeypatch, request):
     world = settled_world(seed=1, partitions=4, keyspaces=keyspaces, **getattr(request, "param", {"nodes": 4}))
 
     @contextmanager
-    def connected(options, name="default"):
+    def connected(options, name="default", routing="direct"):
         with world.client("n1") as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 
@@ -99,3 +99,27 @@ def test_leave_removes_a_rack_and_warns_that_replicas_share_one(world):
 def test_leave_explains_that_an_earlier_version_takes_one_name(world, monkeypatch):
     monkeypatch.setattr(changes, "names_in", lambda text: [text])
     assert "accepts only one name" in kvbus("leave", "n4,n6", code=1)
+
+
+@pytest.mark.parametrize(
+    ("world", "options", "is_weak"),
+    [
+        ({"nodes": 5, "replicas": 5}, (), True),
+        ({"nodes": 5, "replicas": 5}, ("--w", "quorum"), True),
+        ({"nodes": 5, "replicas": 5}, ("--w", "4"), False),
+        ({"nodes": 5, "replicas": 5}, ("--r", "1", "--w", "1"), False),
+        ({"nodes": 5, "replicas": 5}, ("--mode", "cp"), False),
+        ({"nodes": 3}, (), False),
+        ({"nodes": 1, "replicas": 1}, (), False),
+    ],
+    indirect=["world"],
+)
+def test_add_warns_if_a_default_quorum_lets_reads_miss_writes(world, options, is_weak):
+    printed = kvbus("keyspace", "add", "carts", *options)
+    assert ("kvbus keyspace set carts --r quorum --w quorum" in printed) is is_weak
+
+
+@pytest.mark.parametrize("world", [{"nodes": 5, "replicas": 5}], indirect=True)
+def test_apply_warns_if_the_default_quorums_let_reads_miss_writes(world, tmp_path):
+    (file := tmp_path / "carts.toml").write_text("[keyspaces.carts]\n")
+    assert "r = 2 and w = 2 with 5 replicas" in kvbus("keyspace", "apply", str(file), "--yes")
