@@ -12,6 +12,11 @@ _TRANSPORT_CAUSE = re.compile(
     r'message: "([^"]+)"|error: "([^"]+)"|\b(TimedOut|InvalidContentType|IncompleteMessage)\b'
 )
 _EXPECTED_REGION = re.compile(r"expecting '([\w-]+)'")
+_TRANSIENT_CODE = re.compile(
+    r"<Code>(RequestTimeout|Throttl|RequestThrottled|RequestLimitExceeded|SlowDown|PriorRequestNotComplete"
+    r"|IDPCommunicationError)"
+)
+"""The beginnings of the error codes of S3 and STS that Amazon's SDKs retry, even if the status is 400."""
 _DEFAULT_ADVICE = "check the endpoint, the bucket and the credentials"
 _MAX_CAUSE_LENGTH = 400
 
@@ -57,7 +62,7 @@ def _http_failure(status: int, summary: str) -> Failure:
     cause = summary
     if code and text:
         cause = f"{_request(summary)} failed with {status} {code[1]}: {unescape(text[1]).rstrip('.')}"
-    is_transient = status in (408, 429) or (status >= 500 and status != 501) or "<Code>RequestTimeout<" in summary
+    is_transient = status in (408, 429) or (status >= 500 and status != 501) or bool(_TRANSIENT_CODE.search(summary))
     advice = "try again later" if is_transient else _DEFAULT_ADVICE
     if status == 400 and text and "region" in text[1].lower():
         expected = _EXPECTED_REGION.search(cause)

@@ -256,6 +256,15 @@ def test_a_web_identity_token_is_exchanged_for_credentials(tls_s3, connect, tmp_
     assert "secret-jwt" not in str(raised.value)
 
 
+@pytest.mark.parametrize("code", ["Throttling", "RequestLimitExceeded", "IDPCommunicationError"])
+def test_a_transient_failure_of_sts_is_repeated(tls_s3, connect, tmp_path, code):
+    (tmp_path / "token").write_text("secret-jwt")
+    identity = {"AWS_WEB_IDENTITY_TOKEN_FILE": tmp_path / "token", "AWS_ROLE_ARN": "arn:role"}
+    tls_s3.refuse = lambda request: (400, code, "Try again") if len(tls_s3.requests) == 1 else None
+    assert names(connect(tls_s3, **NO_ACCESS_KEY, **identity, AWS_CA_BUNDLE=tmp_path / "ca.crt")) == []
+    assert ["WebIdentityToken" in each.query for each in tls_s3.requests] == [True, True, False]
+
+
 @pytest.mark.parametrize("token", ["pod-token", ""])
 def test_container_credentials_are_used_with_or_without_a_token(s3, connect, tmp_path, token):
     (tmp_path / "token").write_text(token)
