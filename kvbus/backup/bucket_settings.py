@@ -22,8 +22,8 @@ _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]*")
 _URL = re.compile(
     r"https?://(?P<host>[\w.-]{1,254}|\[[0-9a-fA-F:.]+\])(:(?P<port>\d{1,5}))?(/[\w.~%/:@+=,?&-]*)?", re.ASCII
 )
-_AMAZON_DOMAIN = re.compile(r"\.amazonaws\.com(\.cn)?$")
-_AMAZON_REGION = re.compile(r"[.-]([a-z]{2}(-[a-z]+)+-\d+)(\.vpce)?\.amazonaws\.com(\.cn)?$")
+_AMAZON_DOMAIN = re.compile(r"\.amazonaws\.(com|com\.cn|eu)$")
+_AMAZON_REGION = re.compile(rf"[.-](([a-z]{{2}}|eusc)(-[a-z]+)+-\d+)(\.vpce)?{_AMAZON_DOMAIN.pattern}")
 
 
 @dataclass(frozen=True, slots=True)

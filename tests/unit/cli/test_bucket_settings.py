@@ -23,6 +23,9 @@ RELATIVE_URI = {"AWS_CONTAINER_CREDENTIALS_RELATIVE_URI": "/credentials"}
         ("s3-fips.dualstack.us-gov-east-1.amazonaws.com:443", "us-gov-east-1"),
         ("bucket.vpce-1a2b.s3.ap-south-1.vpce.amazonaws.com", "ap-south-1"),
         ("S3.CN-NORTH-1.amazonaws.com.cn", "cn-north-1"),
+        ("s3.eusc-de-east-1.amazonaws.eu", "eusc-de-east-1"),
+        ("s3-eusc-de-east-1.amazonaws.eu", "eusc-de-east-1"),
+        ("s3-fips-us-gov-west-1.amazonaws.com", "us-gov-west-1"),
         ("s3.amazonaws.com", "given"),
         ("s3.eu-west-1.example.com", "given"),
     ],
@@ -37,6 +40,7 @@ def test_a_regional_endpoint_of_amazon_determines_the_region(host, region):
     [
         ("https://s3.eu-west-1.amazonaws.com", "https://sts.eu-west-1.amazonaws.com"),
         ("https://s3.cn-north-1.amazonaws.com.cn", "https://sts.cn-north-1.amazonaws.com.cn"),
+        ("https://s3.eusc-de-east-1.amazonaws.eu", "https://sts.eusc-de-east-1.amazonaws.eu"),
         ("https://minio.example.com", "https://minio.example.com"),
     ],
 )
