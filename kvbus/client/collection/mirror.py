@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
+from copy import deepcopy
 from logging import getLogger
 from typing import TypeVar, cast
 
@@ -12,6 +13,7 @@ from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key
 from kvbus.client.collection.view import ChangeDecoder
 from kvbus.client.failures import InvalidValue
+from kvbus.client.values.comparison import is_equal
 
 T = TypeVar("T")
 BEAT_SECONDS = 1.0
@@ -30,6 +32,7 @@ class MirrorState(Mapping[Key, T]):
         self._decode = decode
         # Each value is kept with its stored siblings, from which every reader gets a new object.
         self._values: dict[Key, tuple[T, Sequence[bytes]]] = {}
+        self._uncopyable: set[type] = set()
         # The time up to which the watch has received all changes, and the time up to which they have been applied.
         self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
@@ -75,12 +78,23 @@ class MirrorState(Mapping[Key, T]):
         return f"{type(self).__name__}({ {key: value for key, (value, _) in self._values.copy().items()}!r})"
 
     def _new_value(self, key: Key, value: T, stored: Sequence[bytes]) -> T:
-        """Return an object that the caller may change without affecting other readers."""
-        if type(value) not in _IMMUTABLE:
+        """Return an object that equals ``value``, and that the caller may change without affecting other readers."""
+        if type(value) in _IMMUTABLE:
+            return value
+        try:
+            decoded = cast("T", self._decode.view.decode(key, stored))
+        except InvalidValue:
             # A validator that reads the time may refuse a value that it has accepted before.
-            with suppress(InvalidValue):
-                return cast("T", self._decode.view.decode(key, stored))
-        return value
+            return value
+        if type(value) in self._uncopyable or is_equal(value, decoded):
+            return decoded
+        # Decoding is not repeatable, for example because a default factory fills a field that the JSON lacks.
+        with suppress(Exception):
+            # A copy is unequal if the value refers to an object that only its identity describes, such as a service.
+            if is_equal(copied := deepcopy(value), value):
+                return copied
+        self._uncopyable.add(type(value))
+        return decoded
 
     def _current(self) -> dict[Key, tuple[T, Sequence[bytes]]]:
         """Return the values, unless nothing keeps them current any more."""

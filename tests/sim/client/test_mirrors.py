@@ -3,10 +3,12 @@
 import asyncio
 import random
 from contextlib import suppress
+from threading import Lock
 from typing import Annotated
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr
 
 from kvbus import ClientError
 from kvbus.client.collection.mirror import MirrorState
@@ -140,3 +142,46 @@ async def test_a_watch_forgets_the_ttl_that_a_key_no_longer_has(kvbus_cluster, e
             assert ("short" in mirror, feed.node._reread_at) == (False, {})
             # Cancelled entries may make up half of the heap, which held only the short TTL besides them.
             assert len(feed.node._rereads) <= 1
+
+
+class Rollout(BaseModel):
+    percents: list[int]
+    salt: UUID = Field(default_factory=uuid4)
+
+
+class Limit(BaseModel):
+    rates: list[int]
+    _lock = PrivateAttr(default_factory=Lock)
+
+
+SERVICE = object()
+
+
+class Route(BaseModel):
+    _service = PrivateAttr(default_factory=lambda: SERVICE)
+    _loaded_as = PrivateAttr(default_factory=uuid4)
+
+
+async def test_a_read_does_not_copy_the_service_to_which_a_value_refers(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("route/api", "{}")
+        async with client.collection("route/", Route).mirror() as routes:
+            assert routes["api"]._service is SERVICE
+
+
+async def test_reads_are_equal_although_a_default_factory_fills_a_missing_field(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("flag/search", '{"percents":[10]}')
+        async with client.collection("flag/", Rollout).mirror() as flags:
+            before = flags.copy()
+            flags["search"].percents.append(20)
+            assert (flags.copy(), flags["search"].percents) == (before, [10])
+
+
+async def test_each_read_of_a_value_that_cannot_be_copied_is_a_new_object(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("limit/api", '{"rates":[10]}')
+        async with client.collection("limit/", Limit).mirror() as limits:
+            limits["api"].rates.append(20)
+            limits["api"].rates.append(30)
+            assert limits["api"].rates == [10]
