@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from kvbus.client import Client
 from kvbus.client.settings import ClientSettings
-from kvbus.client.transport.simulation import SimulatedUrl, Simulation, simulated_urls
+from kvbus.client.transport.simulation import SimulatedUrl, Simulation, resolve_url, simulated_urls
 from kvbus.client.url import SIMULATION
 from kvbus.config.data_centres import Sites
 from kvbus.core.faults.link_rules import PARTITION
@@ -111,7 +111,10 @@ class SimulatedCluster(Cluster):
 
     def client(self, name: str | None = None, *, keyspace: str = DEFAULT_KEYSPACE, deadline_ms: int = 5000) -> Client:
         """Open a blocking client that runs in virtual time. See :meth:`Cluster.client`."""
-        return Client.from_url(self.url(name, keyspace=keyspace), deadline_ms=deadline_ms)
+        # A test may have patched ``from_url`` to call this method.
+        defaults = vars(ClientSettings(deadline_ms=deadline_ms))
+        addresses, settings = resolve_url(self.url(name, keyspace=keyspace), defaults)
+        return Client(addresses, **settings.arguments())
 
     def lose_next_reply(self) -> None:
         """Lose the reply to the next write that succeeds. See :meth:`Cluster.lose_next_reply`."""

@@ -130,3 +130,9 @@ async def test_a_watch_can_wait_for_the_cluster(kvbus_cluster, client, caplog):
         assert (await first).value == b"10"
         with pytest.raises(UnknownKeyspace):
             await anext(other.watch(keyspace="missing", wait_for_cluster=True))
+
+
+def test_a_patched_from_url_can_return_the_client_of_the_fixture(kvbus_cluster, monkeypatch):
+    monkeypatch.setattr(Client, "from_url", lambda url: kvbus_cluster.client(keyspace="shop"))
+    Client.from_url("kvbus://production").put("a", "1")
+    assert kvbus_cluster.client(keyspace="shop").get("a").value == b"1"
