@@ -140,7 +140,10 @@ class View(Generic[T]):
             return self._codec.decode(key, values[0]) if values else None
         if self._merge is None:
             error = Siblings(values, ctx)
-            error.add_note(f"The key is {key!r}. Give the collection a merge function, or put a new value.")
+            # The client's own advice, to use modify(), does not hold for a collection.
+            error.args = (
+                f"{len(values)} siblings. The key is {key!r}. Pass merge=FUNCTION to collection(), or put a new value.",
+            )
             raise error
         return self._merge([self._codec.decode(key, value) for value in values])
 
@@ -207,7 +210,7 @@ def skip_or_raise(error: InvalidValue | Siblings, skipped: tuple[type[InvalidVal
     if isinstance(error, InvalidValue):
         _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
     else:
-        _log.warning("skipped a key with siblings. %s", *error.__notes__)
+        _log.warning("skipped a key with %s", error)
 
 
 class Modifier(Generic[T]):

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvbus import Client, InvalidValue, UnknownKeyspace, Unreachable, Unsupported
+from kvbus import Client, InvalidValue, Siblings, UnknownKeyspace, Unreachable, Unsupported
 
 KEYSPACES = {"shop": {"mode": "cp", "placement": "tags", "typed": True}, "one": {"mode": "cp", "placement": "one"}}
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
@@ -136,3 +136,14 @@ def test_a_patched_from_url_can_return_the_client_of_the_fixture(kvbus_cluster, 
     monkeypatch.setattr(Client, "from_url", lambda url: kvbus_cluster.client(keyspace="shop"))
     Client.from_url("kvbus://production").put("a", "1")
     assert kvbus_cluster.client(keyspace="shop").get("a").value == b"1"
+
+
+def test_a_collection_names_the_key_with_siblings_and_the_option_merge(kvbus_cluster):
+    client = kvbus_cluster.client()
+    carts, ctx = client.collection("cart/", dict), client.put("cart/anna", "{}").ctx
+    for value in ('{"beer":1}', '{"wine":1}'):
+        client.put("cart/anna", value, ctx=ctx)
+    for call in (lambda: carts.get("anna"), lambda: carts.modify("anna", dict), lambda: list(carts.items())):
+        with pytest.raises(Siblings) as raised:
+            call()
+        assert [part in str(raised.value) for part in ("'anna'", "merge=", "modify()")] == [True, True, False]
