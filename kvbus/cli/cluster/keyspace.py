@@ -22,6 +22,8 @@ from kvbus.core.keyspace_settings import SETTINGS, non_default_settings
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
 app = typer.Typer(help="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
+_FAILED_MEMBER_MS = 1000
+"""How long a listing waits for a member that the first node has lost. The command itself may still reach it."""
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
 _LEVELS = "a number, or a level such as local_quorum."
@@ -81,7 +83,8 @@ def list_keyspaces(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOpt
     from kvbus.cli.status.survey import survey_cluster
 
     with report_errors(output), connected(cluster) as connection:
-        keyspaces, survey = connection.keyspaces, survey_cluster(connection, DEFAULT_DEADLINE_MS)
+        keyspaces = connection.keyspaces
+        survey = survey_cluster(connection, DEFAULT_DEADLINE_MS, failed_deadline_ms=_FAILED_MEMBER_MS)
     sizes = {name: keyspace_size(survey, name, each) for name, each in keyspaces.items()}
     if output is Output.JSON:
         print_json({"keyspaces": {name: {**each, **sizes[name].as_map()} for name, each in keyspaces.items()}})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from statistics import median_low
 from time import time
 from typing import NamedTuple, cast
@@ -218,16 +217,25 @@ class Survey(NamedTuple):
         return led
 
 
-def survey_cluster(connection: ClusterConnection, deadline_ms: int) -> Survey:
-    """Query all members, including those that the first node does not know about."""
+def survey_cluster(connection: ClusterConnection, deadline_ms: int, *, failed_deadline_ms: int = 0) -> Survey:
+    """Query all members, including those that the first node does not know about.
+
+    ``failed_deadline_ms``, if it is given, is the deadline for the members that are known to be hung or down.
+    """
     from concurrent.futures import ThreadPoolExecutor
+
+    def query(node: NodeView) -> NodeReport:
+        has_failed = node.is_hung or node.link == "down"
+        return _query_node(
+            connection.target(node), failed_deadline_ms if failed_deadline_ms and has_failed else deadline_ms
+        )
 
     contacted = str(connection.hello["node"])
     newest = NodeReport(connection.hello, connection.topology, members=connection.members)
     reports: dict[str, NodeReport] = {}
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         while unknown := [node for node in newest.members if node.name not in reports]:
-            replies = pool.map(partial(_query_node, deadline_ms=deadline_ms), map(connection.target, unknown))
+            replies = pool.map(query, unknown)
             reports |= zip((node.name for node in unknown), replies, strict=True)
             newest = max([newest, *reports.values()], key=_authority)
     return combine_reports(contacted, newest, reports)

@@ -1,10 +1,17 @@
 """The version and disk use of each node in ``kvbus status``."""
 
+from contextlib import nullcontext
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
+from kvbus.cli.cluster import keyspace
+from kvbus.cli.status import survey
 from kvbus.cli.status.command import _draw_nodes, status_report
 from kvbus.cli.status.findings import _blocked_rebuilds, disk_warnings
 from kvbus.cli.status.survey import NodeReport, Survey
+from tests.unit.cli.invocation import kvbus
 from tests.unit.cli.node_views import view
 
 SIZES = {"engine_log_bytes": 200_000, "engine_table_bytes": 3_000_000, "disk_free_mib": 2}
@@ -57,3 +64,20 @@ def test_corrupt_peer_that_blocks_a_rebuild_may_be_emptied_only_after_the_cp_reb
     report = NodeReport(stats={"ap_rebuild_blocked_by_n1": 1, "cp_learners": learners})
     found = _blocked_rebuilds(SURVEY._replace(reports={**SURVEY.reports, "n3": report}))
     assert ["restart n1 with an empty data directory" in each.message for each in found] == [True] * (not learners)
+
+
+def test_a_listing_waits_briefly_only_for_the_members_that_are_known_to_have_failed(monkeypatch):
+    members = [view("n1"), view("n2", link="silent"), view("n3", link="down"), replace(view("n4"), is_hung=True)]
+    connection = SimpleNamespace(
+        hello={"node": "n1"}, topology={}, keyspaces={}, members=members, target=lambda node: node.name
+    )
+    deadlines = {}
+
+    def query_node(name, deadline_ms):
+        deadlines[name] = deadline_ms
+        return NodeReport()
+
+    monkeypatch.setattr(keyspace, "connected", lambda _: nullcontext(connection))
+    monkeypatch.setattr(survey, "_query_node", query_node)
+    kvbus("keyspace", "list")
+    assert deadlines == {"n1": 5000, "n2": 5000, "n3": 1000, "n4": 1000}
