@@ -1,0 +1,70 @@
+"""Commands whose first address is that of a node that a network partition has isolated."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from kvbus.client import Client
+from tests.live.local_cluster import local_cluster, open_here, run_kvbus
+from tests.live.polling import wait_for
+
+SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with local_cluster(tmp_path_factory.mktemp("isolated"), settings=SETTINGS) as running:
+        first, second, _ = running.addresses
+        assert kvbus(running.addresses, "put", "account", "100", "--ks", "bank").returncode == 0
+        assert kvbus(running.addresses, "partition", "n1 | n2,n3").returncode == 0
+        wait_for(lambda: "no_quorum" in kvbus([first], "get", "account", "--ks", "bank").stderr)
+        wait_for(lambda: kvbus([second], "scan", "--ks", "bank").returncode == 0)
+        yield running
+
+
+def kvbus(addresses, *arguments):
+    return run_kvbus(*arguments, "--connect", ",".join(addresses))
+
+
+def test_cp_requests_move_to_the_majority_and_are_applied_once(cluster):
+    assert kvbus(cluster.addresses, "get", "account", "--ks", "bank").stdout == "100"
+    assert kvbus(cluster.addresses, "scan", "acc", "--ks", "bank").stdout == "account\n"
+    assert [kvbus(cluster.addresses, "incr", "visits", "--ks", "bank").stdout for _ in range(2)] == ["1\n", "2\n"]
+
+
+def test_a_request_does_not_move_to_a_node_that_reaches_no_further_member(cluster):
+    def refusals():
+        with open_here(f"http://{cluster.node('n1').http}/metrics", timeout=10) as page:
+            return float(re.search(r'quorum_failures_total{reason="no_quorum"} (.*)', page.read().decode())[1])
+
+    first, before = cluster.addresses[0], refusals()
+    assert "no_quorum" in kvbus([first, first, first], "put", "account", "90", "--ks", "bank").stderr
+    assert refusals() == before + 1
+
+
+def test_a_keyspace_is_added_through_the_majority(cluster):
+    assert kvbus(cluster.addresses, "keyspace", "add", "carts").returncode == 0
+    with Client(cluster.addresses[1]) as client:
+        assert "carts" in client.hello()["keyspaces"]
+
+
+def test_an_ap_request_and_a_command_with_one_address_stay_on_the_isolated_node(cluster):
+    assert json.loads(kvbus(cluster.addresses, "put", "cart", "beer", "-o", "json").stdout)["degraded"]
+    assert "no_quorum" in kvbus(cluster.addresses, "put", "cart", "beer", "--w", "2").stderr
+    assert "no_quorum" in kvbus(cluster.addresses[:1], "put", "account", "90", "--ks", "bank").stderr
+
+
+def test_a_request_does_not_move_to_another_cluster(cluster, tmp_path):
+    with local_cluster(tmp_path, nodes=1, settings=SETTINGS) as other:
+        addresses = [cluster.addresses[0], *other.addresses]
+        assert "no_quorum" in kvbus(addresses, "put", "account", "90", "--ks", "bank").stderr
+        assert kvbus([*addresses, cluster.addresses[1]], "get", "account", "--ks", "bank").stdout == "100"
+
+
+def test_a_membership_change_is_followed_on_the_node_that_has_accepted_it(cluster):
+    # The isolated node would still list itself as a member, so the command would wait in vain.
+    changed = kvbus(cluster.addresses, "leave", "n1", "--lost", "--force", "--timeout", "30", "-o", "json")
+    assert changed.returncode == 0, changed.stdout + changed.stderr
