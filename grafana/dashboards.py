@@ -230,7 +230,7 @@ def repairs() -> Dashboard:
         ),
         graph(
             "Repaired records",
-            "Records sent to replicas that lacked them, by hinted handoff or anti-entropy.",
+            "AP records sent to other replicas for hinted handoff, anti-entropy, rebuilds and rebalancing.",
             {"{{instance}}": "sum by (instance) (rate(kvbus_merkle_keys_repaired_total[rate]))"},
             unit="cps",
         ),

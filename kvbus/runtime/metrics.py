@@ -337,7 +337,7 @@ _NODE_COUNTERS = {
     "read_repairs": "Stale replica responses that triggered a read repair.",
     "hint_replays": "Records that hinted handoff sent to their owners, from hints or fallback partitions.",
     "merkle_exchanges": "Anti-entropy exchanges with another node that this node started and completed.",
-    "merkle_keys_repaired": "Records that anti-entropy sent from this node to replicas that lacked them.",
+    "merkle_keys_repaired": "Records that this node sent for hinted handoff, anti-entropy, rebuilds and rebalancing.",
     "collected_keys": "Deleted and expired keys that tombstone garbage collection has removed from this node.",
     "pruned_actors": "Entries that pruning has removed from the vector clocks of this node's records.",
 }

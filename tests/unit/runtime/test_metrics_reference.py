@@ -48,3 +48,8 @@ def test_dashboards_and_alerts_use_only_exported_metrics(node_metrics):
 def test_manual_lists_every_metric_of_the_other_programs(metrics, prefix, page):
     exported = {name_of(family) for family in metrics.registry.collect() if family.name.startswith("kvbus_")}
     assert {name for name in documented(page) if name.startswith(prefix)} == exported
+
+
+def test_the_help_of_repaired_records_names_hinted_handoff_too():
+    (family,) = (each for each in node_metric_families() if each.name == "kvbus_merkle_keys_repaired")
+    assert "hinted handoff" in family.documentation
