@@ -321,10 +321,12 @@ class ModeSwitch:
     def _siblings_found(self, copier: Copier) -> SiblingsFound:
         keys = sorted(key[PARTITION_BYTES:] for key in copier.siblings)[:MAX_LISTED_SIBLINGS]
         count = f"more than {len(keys)}" if len(copier.siblings) > len(keys) else str(len(keys))
+        name, mode = self._options.keyspace, self._options.mode
         return SiblingsFound(
-            f"{count} {'key has' if count == '1' else 'keys have'} siblings, which mode {self._options.mode} cannot "
-            f"store, so {self._options.keyspace} was not switched; overwrite these keys, or keep the last write of "
-            f"each with: kvbus keyspace set {self._options.keyspace} --mode {self._options.mode} --siblings newest",
+            f"{count} {'key has' if count == '1' else 'keys have'} siblings, which mode {mode} cannot store, so {name} "
+            f"was not switched; merge them first: kvbus get KEY --ks {name} shows a key's values and the put that "
+            "replaces them, and client.modify(key, merge) does both in Python; or drop all but the last write of each "
+            f"key with: kvbus keyspace set {name} --mode {mode} --siblings newest",
             details={"keys": keys},
         )
 

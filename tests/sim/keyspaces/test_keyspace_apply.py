@@ -124,6 +124,7 @@ def test_a_second_run_continues_after_siblings_have_stopped_it(world, file):
     world.client().put(b"key-1", b"twin", ctx=b"")
     refusal = kvbus("keyspace", "apply", file, "--yes", code=1)
     assert "after 2 of 3 steps" in refusal
+    assert "kvbus get KEY --ks default" in refusal
     assert "kvbus keyspace set default --mode cp --siblings newest" in refusal
     assert kvbus("keyspace", "apply", file, "--yes", "--siblings", "newest").startswith("Switch keyspace default")
     assert world.client().get(b"key-1").values == [b"twin"]
