@@ -131,11 +131,20 @@ def _was_reset(in_file: Keyspace, stored: Keyspace, key: str) -> bool:
     return is_requested and getattr(stored, key) in (getattr(default, key), "quorum")
 
 
+def ignored_modes(in_file: Mapping[str, Keyspace], document: Document) -> dict[str, str]:
+    """Return the mode that a file names for each keyspace that has been switched to another one."""
+    return {
+        each.name: mode
+        for each in document.keyspaces
+        if (mode := in_file.get(each.name, each).mode) != each.mode and document.was_switched(each.name)
+    }
+
+
 def _switched_modes(config: NodeConfig, document: Document) -> Iterator[str]:
     """Warn about the keyspaces for which the file still names the mode from before a switch."""
+    ignored = ignored_modes(config.keyspaces, document)
     for keyspace in document.keyspaces:
-        name, in_file = keyspace.name, config.keyspaces.get(keyspace.name, keyspace).mode
-        if in_file != keyspace.mode and document.was_switched(name):
+        if in_file := ignored.get(name := keyspace.name):
             yield (
                 f'[keyspaces.{name}] mode = "{in_file}" is ignored, because the keyspace was switched; write mode = '
                 f'"{keyspace.mode}", or run kvbus keyspace set {name} --mode {in_file}'

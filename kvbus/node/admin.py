@@ -7,7 +7,7 @@ operations. Requests for keys go to the modes instead.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
 from kvbus.cluster.change_requests import TOPOLOGY_OPERATIONS
@@ -72,6 +72,7 @@ class NodeInfo:
         node_ids: A function that returns the id of each known member's data directory, by the member's name.
         lineage: A function that returns the node's lineage, or None while its data directory belongs to no cluster.
         client_domain: The DNS domain that is appended to the members' short host names, or empty.
+        ignored_modes: The modes in the node's file that a switch had overridden when the node started, by keyspace.
     """
 
     me: NodeIndex
@@ -81,6 +82,7 @@ class NodeInfo:
     node_ids: Callable[[], Mapping[str, str]] = dict
     lineage: Callable[[], str | None] = str
     client_domain: str = ""
+    ignored_modes: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 class NodeView(Protocol):
@@ -247,6 +249,7 @@ class AdminRequests:
             **({"stopping": True} if tick.is_stopping else {}),
             "previous_us": True,
             **({"not_accepted": node.links.rejected_reason} if node.links.is_refused else {}),
+            **({"ignored_modes": dict(info.ignored_modes)} if info.ignored_modes else {}),
             **({"adopting": wait} if (wait := node.adoption_wait()) else {}),
             "limits": {
                 "key_bytes": limits.key_bytes,

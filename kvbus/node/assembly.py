@@ -20,6 +20,7 @@ from kvbus.cluster.paxos import Paxos, PaxosState
 from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.config.loader import NodeConfig
+from kvbus.config.overrides import ignored_modes
 from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.health.peer_outages import STOPPING
@@ -477,6 +478,7 @@ def assemble(
             node_ids=handshake.node_ids,
             lineage=handshake.established_lineage,
             client_domain=config.client_domain,
+            ignored_modes=ignored_modes(config.file_keyspaces, topology.state),
         ),
         context=context,
         mode_table=ModeTable(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.cluster_options import ClusterOptions
-from kvbus.cli.options import OutputOption
+from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
 from kvbus.core.topology.document import Document
@@ -117,6 +117,7 @@ def up(
             # The cluster can differ from the request only if a file does, or if a stored topology overrides the files.
             if wanted and (switches or newest_document(chosen) is not None):
                 _apply_keyspaces(cluster_folder, wanted, may_apply=may_apply, is_confirmed=yes)
+            _warn_of_ignored_modes(cluster_folder, chosen)
         if output is Output.JSON:
             _print_nodes(cluster_folder.nodes(), output)
             return
@@ -124,6 +125,24 @@ def up(
         say(f"{names} ready in {folder}; the first serves clients at {chosen[0].client}")
         say(f"  {own_command()} put greeting hello --dir {shell_word(folder)}")
         say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
+
+
+def _warn_of_ignored_modes(cluster_folder: ClusterFolder, nodes: Sequence[LocalNode]) -> None:
+    """Repeat the warning that the nodes have only logged. The cluster is running, so a failure is not an error."""
+    from kvbus.cli.connection import connected
+    from kvbus.cli.status.ignored_modes import ignored_mode_warnings
+    from kvbus.cli.status.survey import survey_cluster
+
+    document = newest_document(nodes)
+    if document is None or not any(document.was_switched(each.name) for each in document.keyspaces):
+        return
+    try:
+        with connected(ClusterOptions(cluster_folder.folder)) as connection:
+            warnings = list(ignored_mode_warnings(survey_cluster(connection, DEFAULT_DEADLINE_MS)))
+    except KvbusError as error:
+        warnings = [f"the modes of the keyspaces could not be compared with the nodes' files: {error}"]
+    for warning in warnings:
+        print_stderr(f"kvbus: {warning}")
 
 
 def _record_switches(nodes: Sequence[LocalNode]) -> None:
@@ -257,9 +276,14 @@ def _prepare_nodes(
     alive = [node.name for node in before if node.is_running()]
     if alive:
         where = f"--dir {shell_word(cluster_folder.folder)}"
+        fix = f"start one of its nodes with: kvbus cluster start NAME {where}"
+        if config is not None:
+            fix = f"apply the file's keyspaces now with: kvbus keyspace apply {shell_word(config)} {where}"
+        elif mode is not None:
+            fix = f"switch the mode now with: kvbus keyspace set default --mode {mode} {where}"
         raise ConfigError(
             f"the cluster in {cluster_folder.folder} is already running ({', '.join(alive)}); stop it with: "
-            f"kvbus cluster down {where}, or start one of its nodes with: kvbus cluster start NAME {where}"
+            f"kvbus cluster down {where}, or {fix}"
         )
     document = newest_document(before)
     before = _members(before, document)

@@ -16,6 +16,7 @@ from kvbus.cli.options import (
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.cli.status.findings import access_warnings, disk_warnings, findings, loss_warnings, names, restart_warnings
+from kvbus.cli.status.ignored_modes import ignored_mode_warnings
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN
@@ -33,8 +34,8 @@ def check(
     It reports lost data, members that are down, hung, suspect, flapping or slow or that cannot flush, links that are
     down, keyspaces that reject requests, missing replicas, and access rules that a member cannot read or that have
     differed for ten minutes. It also warns on standard error if writes may be lost, a disk is filling up, a member is
-    restarted repeatedly, access rules differ, replicas of a partition share a host, or the cluster has outgrown its
-    Raft groups. A warning is not a failure.
+    restarted repeatedly, access rules differ, a node ignores a mode in its file, replicas of a partition share a host,
+    or the cluster has outgrown its Raft groups. A warning is not a failure.
     """
     with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)
@@ -60,6 +61,7 @@ def check(
         *quota_warnings(survey),
         *restart_warnings(survey),
         *access_warnings(survey),
+        *ignored_mode_warnings(survey),
         *_warnings(survey.topology),
     ):
         print_stderr(f"kvbus: {warning}")
