@@ -16,6 +16,7 @@ from kvbus.client.collection.options import ACCEPTED_OPTIONS
 from kvbus.client.collection.prefixes import OpenedPrefixes
 from kvbus.client.failures import InvalidValue, Siblings
 from kvbus.client.replies import GetReply, ScanEntry
+from kvbus.client.values.hooks import Instance
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.errors import BadRequest, Unsupported
 
@@ -87,7 +88,7 @@ class View(Generic[T]):
         opened: OpenedPrefixes,
     ) -> None:
         self.keys, self.keyspace, self.hash_tag = KeyFormat(prefix, hash_tag=hash_tag), keyspace, hash_tag
-        self._codec, self._merge = JsonCodec[T](value_type, exact), merge
+        self.codec, self._merge = JsonCodec[T](value_type, exact), merge
         self._has_warned = False
         opened.add(keyspace, prefix)
         self.warn_if_foreign = partial(opened.warn_if_foreign, keyspace, prefix)
@@ -130,14 +131,16 @@ class View(Generic[T]):
         pairs = cast("Iterable[tuple[Key, T]]", items.items() if isinstance(items, Mapping) else items)
         return [(self.keys.encode(key), self.encode(key, value)) for key, value in pairs]
 
-    def encode(self, key: Key, value: T) -> bytes:
+    def encode(self, key: Key, value: T, previous: Sequence[bytes] = ()) -> bytes:
         if value is None:
             raise InvalidValue(key, "None stands for a missing key, and was not stored; use delete to remove the key")
-        return self._codec.encode(key, value)
+        return self.codec.encode(key, value, previous)
 
-    def decode(self, key: Key, values: Sequence[bytes], ctx: bytes | None = None) -> T | None:
+    def decode(
+        self, key: Key, values: Sequence[bytes], ctx: bytes | None = None, hidden: list[Instance] | None = None
+    ) -> T | None:
         if len(values) < 2:
-            return self._codec.decode(key, values[0]) if values else None
+            return self.codec.decode(key, values[0], hidden) if values else None
         if self._merge is None:
             error = Siblings(values, ctx)
             # The client's own advice, to use modify(), does not hold for a collection.
@@ -145,7 +148,7 @@ class View(Generic[T]):
                 f"{len(values)} siblings. The key is {key!r}. Pass merge=FUNCTION to collection(), or put a new value.",
             )
             raise error
-        return self._merge([self._codec.decode(key, value) for value in values])
+        return self._merge([self.codec.decode(key, value, hidden) for value in values])
 
     def item(self, entry: ScanEntry) -> Item[T]:
         key = self.keys.decode(entry.key)
@@ -222,8 +225,10 @@ class Modifier(Generic[T]):
         self._view, self._key, self._change = view, key, change
 
     def __call__(self, values: list[bytes]) -> bytes:
-        self.value = self._change(self._view.decode(self._key, values))
-        return self._view.encode(self._key, self.value)
+        hidden: list[Instance] = []
+        self.value = self._change(self._view.decode(self._key, values, hidden=hidden))
+        stored = self._view.encode(self._key, self.value, values)
+        return self._view.codec.keep_hidden(self.value, stored, hidden) if hidden else stored
 
 
 class TransactionWrites(Generic[T]):

@@ -50,12 +50,14 @@ class Difference(NamedTuple):
 
     Attributes:
         path: The way to the part, such as ``(".lines", "[2]", ".price")``.
+        field: The innermost model or dataclass of the original that contains the part, and the name of its field.
     """
 
     path: tuple[str, ...]
     cause: Cause
     original: object
     loaded: object
+    field: tuple[object, str] | None = None
 
 
 class Comparison:
@@ -106,6 +108,7 @@ class Comparison:
             if name in record.flat_fields and is_equal(old, new):
                 continue
             if (inner := self.differences(old, new)) and _is_stored(field, old):
+                inner = [each._replace(field=each.field or (original, name)) for each in inner]
                 found += _below(f".{name}", (_blame_field(each, name, field, loaded) for each in inner))
         if extra := getattr(original, "__pydantic_extra__", None):
             found += self._of_mappings(extra, getattr(loaded, "__pydantic_extra__", None) or {})

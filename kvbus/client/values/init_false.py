@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from inspect import signature
+from itertools import repeat
 from typing import Any, cast
 
 from kvbus.client.values.comparison import is_equal
@@ -26,23 +27,46 @@ def restore_fields(schema: Schema, loaded: Any, written: object, *, derives: boo
     """
     if getattr(loaded, "__pydantic_root_model__", False):
         return restore_fields(schema, loaded.root, written, derives=derives)
-    pairs: Iterable[tuple[object, object]] = ()
+    if isinstance(written, dict) and (record := schema.record_of(loaded.__class__)):
+        return _restore_record(schema, record, loaded, cast("dict[str, object]", written), derives)
+    items = items_of(loaded, cast("object", written))
+    return sum(restore_fields(schema, item, part, derives=derives) for _, item, part in items) > 0
+
+
+def items_of(loaded: object, written: object) -> Iterable[tuple[object, object, object]]:
+    """Return the key, the value and the JSON of each item of a mapping or a sequence. A sequence's keys are None."""
     if isinstance(written, list) and isinstance(loaded, Sequence):
-        pairs = zip(cast("Sequence[object]", loaded), cast("list[object]", written), strict=False)
-    elif isinstance(written, dict):
+        return zip(repeat(None), cast("Sequence[object]", loaded), cast("list[object]", written), strict=False)
+    if isinstance(written, dict) and isinstance(loaded, Mapping):
         parts = cast("dict[str, object]", written)
-        if record := schema.record_of(loaded.__class__):
-            return _restore_record(schema, record, loaded, parts, derives)
-        if isinstance(loaded, Mapping):
-            # The keys of a ``TypedDict`` may come in another order. Other keys keep their order, but may be converted.
-            items = zip(cast("Mapping[Any, object]", loaded).items(), parts.values(), strict=False)
-            pairs = ((item, parts.get(key, in_order)) for (key, item), in_order in items)
-    return sum(restore_fields(schema, *pair, derives=derives) for pair in pairs) > 0
+        # The keys of a ``TypedDict`` may come in another order. Other keys keep their order, but may be converted.
+        items = zip(cast("Mapping[Any, object]", loaded).items(), parts.values(), strict=False)
+        return ((key, item, parts.get(key, in_order)) for (key, item), in_order in items)
+    return ()
+
+
+def fields_filled_in_place(schema: Schema, spare: object, written: Mapping[str, object]) -> list[str]:
+    """Return the fields with ``init=False`` to which the hooks assign no other object. This spoils ``spare``."""
+    without_init = {
+        name: each for name, each in schema.records[type(spare)].fields.items() if each.get("init") is False
+    }
+    defaults = {name: _default(field) for name, field in without_init.items()}
+    _set_fields(spare, defaults)
+    # A hook need not be able to run twice.
+    with suppress(Exception):
+        for hook in hooks_of(spare, written):
+            hook(spare)
+    # A default that is the same object each time, such as 0, cannot be changed in place.
+    return [
+        name
+        for name, each in defaults.items()
+        if getattr(spare, name, None) is each is not _default(without_init[name])
+    ]
 
 
 def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mapping[str, object], derives: bool) -> bool:
     without_init = {name: field for name, field in record.fields.items() if field.get("init") is False}
-    hooks = _hooks(loaded, written) if without_init and derives else []
+    hooks = hooks_of(loaded, written) if without_init and derives else []
     has_changed, stored = False, dict[str, object]()
     for name, field in record.fields.items():
         if name in without_init and name in written and not (hooks and _has_left_default(loaded, name, field)):
@@ -69,7 +93,7 @@ def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mappin
     return has_changed or any(getattr(loaded, name, MISSING) is value for name, value in stored.items())
 
 
-def _hooks(instance: Any, written: Mapping[str, object]) -> list[Callable[[Any], object]]:
+def hooks_of(instance: Any, written: Mapping[str, object]) -> list[Callable[[Any], object]]:
     """Return the methods that complete a new instance: ``__post_init__``, and a pydantic dataclass's validators."""
     kind: Any = instance.__class__
     hooks: list[Callable[[Any], object]] = []

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar, cast
 from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.failures import InvalidValue
 from kvbus.client.values.comparison import Cause, Comparison, Difference
+from kvbus.client.values.hooks import Hooks, Instance
 from kvbus.client.values.pydantic_json import PydanticJson
 from kvbus.client.values.schema import Schema
 from kvbus.errors import ConfigError
@@ -42,7 +43,7 @@ class JsonCodec(Generic[T]):
     Args:
         value_type: The type of the values.
         exact: Whether to refuse a value that would come back different, and to warn about a masked secret. A value that
-            the type's own code normalises is stored in its normal form.
+            the type's own code normalises is stored in its normal form, which is logged if a hook has made it.
 
     Raises:
         ConfigError: The type needs pydantic, which is not installed.
@@ -53,6 +54,7 @@ class JsonCodec(Generic[T]):
         self._name = value_type.__name__ if isinstance(value_type, type) else _MODULES.sub("", str(value_type))
         self._exact = exact
         self._json: _PlainJson | PydanticJson
+        self._hooks: Hooks | None = None
         if value_type in _PLAIN_TYPES:
             self._json = _PlainJson(value_type)
         else:
@@ -60,9 +62,13 @@ class JsonCodec(Generic[T]):
                 self._json = PydanticJson(value_type)
             except ImportError:
                 raise ConfigError(f"the type {self._name} needs pydantic; run: pip install pydantic") from None
+            self._hooks = Hooks(self._json)
 
-    def encode(self, key: object, value: T) -> bytes:
-        """Return a value's JSON. Raise :class:`InvalidValue` with ``key`` unless the value can be read again."""
+    def encode(self, key: object, value: T, previous: Sequence[bytes] = ()) -> bytes:
+        """Return a value's JSON. Raise :class:`InvalidValue` with ``key`` unless the value can be read again.
+
+        ``previous`` has the stored values from which ``modify`` has made the value.
+        """
         stored = b""
         try:
             value = self._json.prepare(value)
@@ -84,6 +90,8 @@ class JsonCodec(Generic[T]):
             if losses := self._json.losses(value, loaded, stored, changes):
                 raise self._refusal(key, losses[0])
             stored = self._json.dump(loaded)
+            if self._hooks:
+                self._hooks.report_put(value, loaded, changes, previous)
         # Python remembers the text of each warning, so the text must not vary with indexes and keys.
         secrets = (each.path for each in differences if each.cause is Cause.SECRET)
         for path in dict.fromkeys(tuple("[...]" if step[0] == "[" else step for step in each) for each in secrets):
@@ -93,13 +101,23 @@ class JsonCodec(Generic[T]):
             )
         return stored
 
-    def decode(self, key: object, stored: bytes) -> T:
-        """Return the value that ``stored`` holds, or raise :class:`InvalidValue` with ``key``."""
+    def decode(self, key: object, stored: bytes, hidden: list[Instance] | None = None) -> T:
+        """Return the value that ``stored`` holds, or raise :class:`InvalidValue` with ``key``.
+
+        ``hidden`` receives the stored fields that the value does not show, for :meth:`keep_hidden`.
+        """
         try:
-            return cast("T", self._json.load(stored))
+            value: T = self._json.load(stored)
         except Exception as error:
             self._json.check_type()
             raise InvalidValue(key, f"the stored value is not a valid {self._name}: {_describe(error)}") from error
+        if self._hooks and self._hooks.json.schema.fields_without_init:
+            self._hooks.check_read(value, stored, hidden, reports=self._exact)
+        return value
+
+    def keep_hidden(self, value: T, stored: bytes, hidden: list[Instance]) -> bytes:
+        """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""
+        return self._hooks.keep_hidden(value, stored, hidden) if self._hooks else stored
 
     def _refusal(self, key: object, loss: Difference) -> InvalidValue:
         old, new = type(loss.original).__name__, type(loss.loaded).__name__

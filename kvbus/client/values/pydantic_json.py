@@ -26,24 +26,28 @@ class PydanticJson:
         self._type, self._adapter = value_type, TypeAdapter[Any](value_type)
 
     @cached_property
-    def _schema(self) -> Schema:
+    def schema(self) -> Schema:
         # This waits for the first value, because the type may refer to a class that is defined after the collection.
         return Schema(dict(self._adapter.core_schema))
 
     @cached_property
-    def _comparison(self) -> Comparison:
-        return Comparison(self._schema)
+    def comparison(self) -> Comparison:
+        return Comparison(self.schema)
 
     @cached_property
     def _converters(self) -> tuple[Any, Any]:
         """The validator and the serializer."""
-        if self._schema.has_iterable:
+        if self.schema.has_iterable:
             return self._build(dict(self._adapter.core_schema))
         return self._adapter.validator, self._adapter.serializer
 
     @cached_property
     def _bare_converters(self) -> tuple[Any, Any]:
         return self._build(variants.without_own_code(dict(self._adapter.core_schema)))
+
+    @cached_property
+    def _hookless_converters(self) -> tuple[Any, Any]:
+        return self._build(variants.without_hooks(dict(self._adapter.core_schema)))
 
     def _build(self, root: Node) -> tuple[Any, Any]:
         config = next((each.get("config") for each in nodes(root) if each.get("cls") is self._type), None)
@@ -55,7 +59,7 @@ class PydanticJson:
 
     def prepare(self, value: T) -> T:
         """Return the value in a form that a dump does not use up."""
-        return cast("T", read_iterators(self._schema, value)) if self._schema.has_iterable else value
+        return cast("T", read_iterators(self.schema, value)) if self.schema.has_iterable else value
 
     def dump(self, value: object) -> bytes:
         return cast("bytes", self._converters[1].to_json(value, by_alias=False, round_trip=True, warnings="error"))
@@ -63,13 +67,13 @@ class PydanticJson:
     def load(self, stored: bytes) -> Any:
         # A model with an ``__init__`` of its own still makes iterators.
         value = self.prepare(self._validate(self._converters[0], stored))
-        if self._schema.fields_without_init:
-            restore_fields(self._schema, value, json.loads(stored))
+        if self.schema.fields_without_init:
+            restore_fields(self.schema, value, json.loads(stored))
         return value
 
     def _validate(self, validator: Any, stored: bytes) -> object:
         # The JSON of another program, or of an earlier version of the type, may have aliases.
-        is_ambiguous = self._schema.has_ambiguous_alias
+        is_ambiguous = self.schema.has_ambiguous_alias
         try:
             return validator.validate_json(stored, by_alias=False if is_ambiguous else None, by_name=True)
         except ValueError:
@@ -78,7 +82,7 @@ class PydanticJson:
             return validator.validate_json(stored, by_name=True)
 
     def differences(self, value: object, loaded: object, _stored: bytes) -> Sequence[Difference]:
-        return self._comparison.differences(value, loaded)
+        return self.comparison.differences(value, loaded)
 
     def losses(self, value: object, loaded: object, stored: bytes, changes: list[Difference]) -> list[Difference]:
         """Return the reasons to refuse a value that has loaded with ``changes``, or none if it was only normalised.
@@ -91,22 +95,25 @@ class PydanticJson:
         try:
             # A validator may reorder the items of a list, so a loss anywhere in a changed list counts.
             changed = {_up_to_items(each) for each in changes}
-            bare = self._comparison.differences(value, self._bare_round_trip(value))
+            bare = self.comparison.differences(value, self._round_trip(self._bare_converters, value))
             if lost := [each for each in bare if each.cause is not Cause.SECRET and _overlaps(each, changed)]:
                 return lost
             if self._ran_without_restored_fields(stored, changes):
                 return changes
-            again = self._comparison.differences(loaded, self.load(self.dump(loaded)))
+            again = self.comparison.differences(loaded, self.load(self.dump(loaded)))
         except Exception:
             return changes
         return [each for each in again if each.cause not in (Cause.SECRET, Cause.UNCOMPARED)]
 
-    def _bare_round_trip(self, value: object) -> object:
-        validator, serializer = self._bare_converters
+    def round_trip_without_hooks(self, value: object) -> object:
+        return self._round_trip(self._hookless_converters, value)
+
+    def _round_trip(self, converters: tuple[Any, Any], value: object) -> object:
+        validator, serializer = converters
         stored = serializer.to_json(value, by_alias=False, round_trip=True, warnings=False, fallback=repr)
         loaded = self._validate(validator, stored)
-        if self._schema.fields_without_init:
-            restore_fields(self._schema, loaded, json.loads(stored), derives=False)
+        if self.schema.fields_without_init:
+            restore_fields(self.schema, loaded, json.loads(stored), derives=False)
         return loaded
 
     def _ran_without_restored_fields(self, stored: bytes, changes: list[Difference]) -> bool:
@@ -114,11 +121,11 @@ class PydanticJson:
 
         It may have added up those defaults, or have reordered items that then got each other's fields.
         """
-        derived = {f".{name}" for name in self._schema.fields_without_init}
+        derived = {f".{name}" for name in self.schema.fields_without_init}
         return (
             bool(derived)
             and any(derived.isdisjoint(each.path) for each in changes)
-            and restore_fields(self._schema, self._validate(self._converters[0], stored), json.loads(stored))
+            and restore_fields(self.schema, self._validate(self._converters[0], stored), json.loads(stored))
         )
 
 

@@ -13,6 +13,7 @@ Node = Mapping[str, Any]
 _RECORD_TYPES = ("model", "dataclass")
 _CLASS_TYPES = (*_RECORD_TYPES, "definition-ref", "call", "named-tuple")
 _FIELD_LISTS = ("model-fields", "dataclass-args", "typed-dict")
+HOOKS = ("post_init", "custom_init")
 NOT_SCHEMAS = ("default", "metadata", "serialization", "config", "expected")
 
 
@@ -43,6 +44,7 @@ class Schema:
         has_ambiguous_alias: Whether the alias of some field is the name of another field of the same class.
         fields_without_init: The names of the dataclass fields with ``init=False``.
         has_iterable: Whether some part has the type ``Iterable``.
+        has_hook: Whether some class has a ``__post_init__``, a ``model_post_init`` or its own ``__init__``.
     """
 
     def __init__(self, root: Node) -> None:
@@ -51,7 +53,7 @@ class Schema:
         self.enums: set[type] = set()
         self.excluded_keys: set[str] = set()
         self.fields_without_init: set[str] = set()
-        self.has_untyped_part = self.has_ambiguous_alias = self.has_iterable = False
+        self.has_untyped_part = self.has_ambiguous_alias = self.has_iterable = self.has_hook = False
         self._definitions: list[Node] = root.get("definitions", [])
         self._validators: dict[int, Callable[[str], object]] = {}
         self._add(root)
@@ -77,6 +79,7 @@ class Schema:
         for node in nodes(root):
             if node["type"] in _RECORD_TYPES:
                 self.records.setdefault(node["cls"], _record(node))
+                self.has_hook |= any(map(node.get, HOOKS))
             elif node["type"] == "enum":
                 self.enums.add(node["cls"])
             elif node["type"] == "generator":

@@ -1,7 +1,7 @@
 """Validators and serializers for changed copies of a type's core schema.
 
-The codec needs two such variants. In one, an ``Iterable`` is a list. The other lacks the code with which a model
-normalises its values, so that every change in its round trip is a loss.
+The codec needs three such variants. In one, an ``Iterable`` is a list. Another lacks the code with which a model
+normalises its values, so that every change in its round trip is a loss. The third lacks only the hooks.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from threading import RLock
 from typing import TYPE_CHECKING, Any, cast
 
-from kvbus.client.values.schema import NOT_SCHEMAS, Node, nodes
+from kvbus.client.values.schema import HOOKS, NOT_SCHEMAS, Node, nodes
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaSerializer, SchemaValidator
@@ -54,6 +54,16 @@ def without_own_code(root: Node) -> Node:
     return cast("Node", _copy(root, _remove_own_code))
 
 
+def without_hooks(root: Node) -> Node:
+    """Return the schema without the hooks that complete a new instance."""
+
+    def change(node: dict[str, Any]) -> None:
+        for name in HOOKS:
+            node.pop(name, None)
+
+    return cast("Node", _copy(root, change))
+
+
 def _remove_own_code(node: dict[str, Any]) -> Node | None:
     layers = [*_layers(node)]
     if any(map(_has_own_serializer, layers)) and any(map(_parses, layers)):
@@ -65,7 +75,7 @@ def _remove_own_code(node: dict[str, Any]) -> Node | None:
     # A plain validator replaces the declared type, whose schema remains only for serializing.
     if is_own and (inner := node.get("schema") or node.pop("serialization", {}).get("schema")):
         node.update(type="function-after", function={"type": "no-info", "function": _unchanged}, schema=inner)
-    for name in ("post_init", "custom_init", *_TEXT_RULES):
+    for name in (*HOOKS, *_TEXT_RULES):
         node.pop(name, None)
     if "config" in node:
         node["config"] = {key: each for key, each in node["config"].items() if not key.endswith(_TEXT_RULES)}

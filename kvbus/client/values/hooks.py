@@ -1,0 +1,131 @@
+"""Fields whose values a hook replaces: ``__post_init__``, ``model_post_init`` or a model's own ``__init__``.
+
+A hook may derive a field or only give it its first value, and no rule can tell which. The hook's value therefore wins
+in puts and reads, and the program is told. ``modify`` keeps a stored value that a change in place has hidden from it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from logging import getLogger
+from typing import Any, NamedTuple, cast
+
+from kvbus.client.values.comparison import Difference, is_equal
+from kvbus.client.values.init_false import fields_filled_in_place, hooks_of, items_of, restore_fields
+from kvbus.client.values.pydantic_json import PydanticJson
+
+_log = getLogger("kvbus.client")
+_reported: set[tuple[type, str]] = set()
+
+
+class Instance(NamedTuple):
+    """A model or a dataclass inside a value, and fields of its JSON. In ``path``, None stands for any list index."""
+
+    path: tuple[object, ...]
+    record: object
+    written: dict[str, object]
+
+
+class Hooks:
+    """Compares the values of one type with the values that its hooks leave."""
+
+    def __init__(self, codec: PydanticJson) -> None:
+        self.json = codec
+
+    def report_put(self, value: object, loaded: object, changes: list[Difference], previous: Sequence[bytes]) -> None:
+        """Report the ``changes`` that hooks have made, except in fields that are still as in ``previous``."""
+        fields = [each.field for each in changes if each.field and self.json.schema.has_hook]
+        if not (names := {(type(record), name) for record, name in fields} - _reported):
+            return
+        # The other changes are those of validators. If these need a hook, every change counts.
+        with suppress(Exception):
+            by_hooks = self.json.comparison.differences(self.json.round_trip_without_hooks(value), loaded)
+            names &= {(type(each.field[0]), each.field[1]) for each in by_hooks if each.field}
+        shown = (each.record for old in previous if names for each in self._walk(self.json.load(old), json.loads(old)))
+        untouched = {_state(record, name) for record in shown for kind, name in names if kind is type(record)}
+        for record, name in fields:
+            if (type(record), name) in names and _state(record, name) not in untouched:
+                _report(type(record), name)
+
+    def check_read(self, value: object, stored: bytes, hidden: list[Instance] | None, *, reports: bool) -> None:
+        """Report the stored fields that hooks have replaced, and add to ``hidden`` those that ``modify`` must keep."""
+        with suppress(Exception):
+            if self.json.dump(value) == stored:
+                return
+        replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
+        for instance, names in replaced if reports else ():
+            for name in names:
+                _report(type(instance.record), name)
+        if hidden is not None and any(names for _, names in replaced):
+            spares = self._walk(self.json.load(stored), json.loads(stored))
+            for (instance, names), spare in zip(replaced, spares, strict=False):
+                in_place = fields_filled_in_place(self.json.schema, spare.record, spare.written) if names else ()
+                hidden.append(
+                    instance._replace(written={name: spare.written[name] for name in names if name in in_place})
+                )
+
+    def keep_hidden(self, value: object, stored: bytes, hidden: list[Instance]) -> bytes:
+        """Return the JSON ``stored`` of a modified value, with the fields that its read has hidden."""
+        loaded, written = self.json.load(stored), json.loads(stored)
+        changed = {each.field and each.field[1] for each in self.json.comparison.differences(value, loaded)}
+        # A validator that has changed other fields may have reordered the items of the JSON.
+        is_aligned = changed <= self.json.schema.fields_without_init
+        new = [*self._walk(value if is_aligned else loaded, written)]
+        old = {id(each.record): each for each in hidden}
+        matches = [old.pop(id(each.record), None) for each in new]
+        for instance, match in zip(new, matches, strict=True):
+            if match := match or next((old.pop(key) for key in old if _is_copy(instance, old[key])), None):
+                instance.written.update(match.written)
+        return json.dumps(written, ensure_ascii=False, separators=(",", ":")).encode()
+
+    def _replaced_fields(self, instance: Instance) -> Iterator[str]:
+        schema, differences, (_, record, written) = self.json.schema, self.json.comparison.differences, instance
+        for name, field in schema.records[type(record)].fields.items():
+            if field.get("init") is False and name in written and hooks_of(record, written):
+                # A stored field that is invalid has never been restored.
+                with suppress(Exception):
+                    stored = schema.load_field(field, json.dumps(written[name]))
+                    restore_fields(schema, stored, written[name])
+                    if differences(stored, getattr(record, name)) or differences(getattr(record, name), stored):
+                        yield name
+
+    def _walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
+        while getattr(value, "__pydantic_root_model__", False):
+            value = value.root
+        parts = items_of(value, written)
+        if isinstance(written, dict) and (record := self.json.schema.record_of(type(value))):
+            fields = cast("dict[str, object]", written)
+            yield Instance(path, value, fields)
+            parts = ((name, _field(value, name), fields.get(name)) for name in record.fields)
+        for step, part, part_written in parts:
+            if isinstance(part_written, list | dict):
+                yield from self._walk(part, cast("object", part_written), (*path, step))
+
+
+def _is_copy(new: Instance, old: Instance) -> bool:
+    """Return whether an object has taken the place of another. In a list, only an equal one has."""
+    is_same_place = new.path == old.path and type(new.record) is type(old.record)
+    return is_same_place and (None not in new.path or is_equal(new.record, old.record))
+
+
+def _field(record: object, name: str) -> object:
+    """Return a field. Reading a deprecated one as an attribute would warn."""
+    return vars(record)[name] if name in getattr(record, "__dict__", ()) else getattr(record, name, None)
+
+
+def _state(record: object, name: str) -> tuple[type, str, str]:
+    return type(record), name, repr(_field(record, name))
+
+
+def _report(kind: type, name: str) -> None:
+    if (kind, name) not in _reported:
+        _reported.add((kind, name))
+        _log.warning(
+            "the field %s of %s has the value that __post_init__, model_post_init or __init__ has set, instead of the "
+            "given or stored one; if the field is derived, make it a property; if it holds state, make it an ordinary "
+            "field that no such hook overwrites; exact=False turns this message off",
+            name,
+            kind.__name__,
+        )

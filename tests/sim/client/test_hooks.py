@@ -1,0 +1,178 @@
+"""Fields that ``__post_init__``, ``model_post_init`` or ``__init__`` sets: what is stored, and what is logged."""
+
+import json
+import re
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+import pytest
+from pydantic import AfterValidator, BaseModel
+
+from kvbus.client.values import hooks
+
+pytestmark = pytest.mark.kvbus(mode="sim", nodes=1)
+SHIPPED = {"item": "tea", "history": ["created", "shipped"]}
+PAID = {"item": "milk", "history": ["created", "paid"]}
+NEW = {"item": "jam", "history": ["created"]}
+
+
+@dataclass
+class Order:
+    item: str
+    history: list[str] = field(init=False, default_factory=list)
+
+    def __post_init__(self):
+        self.history.append("created")
+
+
+@dataclass
+class Basket:
+    prices: list[int]
+    total: int = field(init=False, default=0)
+    distinct: set[int] = field(init=False, default_factory=set)
+
+    def __post_init__(self):
+        self.total, self.distinct = sum(self.prices), set(self.prices)
+
+
+@dataclass
+class User:
+    roles: list[str]
+    rights: list[str] = field(init=False, default_factory=list)
+
+    def __post_init__(self):
+        self.rights += [f"act as {role}" for role in self.roles]
+
+
+class Voucher(BaseModel):
+    code: Annotated[str, AfterValidator(str.upper)] = "A"
+    amount: int
+    balance: int = 0
+
+    def model_post_init(self, _context):
+        self.balance = self.amount
+
+
+class Ticket(BaseModel):
+    state: str = ""
+
+    def __init__(self, **fields):
+        super().__init__(**{**fields, "state": "open"})
+
+
+@pytest.fixture
+def client(kvbus_cluster):
+    return kvbus_cluster.client()
+
+
+@pytest.fixture
+def logged(caplog, monkeypatch):
+    """Return a function that lists the fields about which the program has been told."""
+    monkeypatch.setattr(hooks, "_reported", set())
+    return lambda: [f"{kind}.{name}" for name, kind in re.findall(r"the field (\w+) of (\w+) has", caplog.text)]
+
+
+def changed(value, **fields):
+    vars(value).update(fields)
+    return value
+
+
+def modified(client, kind, stored, change, **options):
+    client.put("v/a", json.dumps(stored))
+    client.collection("v/", kind, **options).modify("a", change)
+    return json.loads(client.get("v/a").value)
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        (changed(Order("tea"), history=["created", "paid"]), "history"),
+        (changed(Basket([1]), total=70), "total"),
+        (changed(Voucher(amount=50), balance=30, code="lower"), "balance"),
+        (changed(Ticket(), state="closed"), "state"),
+    ],
+)
+def test_a_put_logs_once_that_a_hook_has_replaced_a_given_value(client, logged, value, name):
+    client.collection("inexact/", type(value), exact=False).put("a", value)
+    client.collection("inexact/", type(value), exact=False).get("a")
+    assert logged() == []
+    client.collection("one/", type(value)).put("a", value)
+    client.collection("many/", list[type(value)]).put("a", [value])
+    assert logged() == [f"{type(value).__name__}.{name}"]
+
+
+def test_nothing_is_logged_if_only_a_validator_changes_the_value(client, logged):
+    for value in (Order("tea"), Basket([1, 2]), changed(Voucher(amount=5), code="lower"), Ticket()):
+        values = client.collection(f"{type(value).__name__}/", type(value))
+        values.put("a", value)
+        values.get("a")
+    client.put("Basket/spaced", '{"distinct": [2, 1], "total": 3, "prices": [1, 2]}')
+    assert client.collection("Basket/", Basket).get("spaced") == Basket([1, 2])
+    assert logged() == []
+
+
+def test_a_read_logs_that_a_hook_has_replaced_a_stored_value(client, logged):
+    client.put_many({"o/a": json.dumps({"a": [SHIPPED]}), "b/a": '{"prices":[1],"total":7}'}, raise_on_error=True)
+    assert client.collection("o/", dict[str, list[Order]]).get("a") == {"a": [Order("tea")]}
+    assert client.collection("b/", Basket).get("a").total == 1
+    assert logged() == ["Order.history", "Basket.total"]
+
+
+def test_modify_logs_only_a_field_that_its_function_has_touched(client, logged):
+    basket = {"prices": [1], "total": 1, "distinct": [1]}
+    assert modified(client, Basket, basket, lambda old: changed(old, prices=[5]))["total"] == 5
+    assert modified(client, list[Basket], [basket], lambda old: [Basket([]), changed(old[0], prices=[5])])
+    assert logged() == []
+    assert modified(client, Basket, basket, lambda old: changed(old, total=9)) == basket
+    assert logged() == ["Basket.total"]
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("rename", [changed, replace])
+def test_modify_keeps_the_stored_value_of_a_field_that_a_hook_fills_in_place(client, exact, rename):
+    assert modified(client, Order, SHIPPED, lambda old: rename(old, item="é"), exact=exact) == SHIPPED | {"item": "é"}
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda old: old[::-1], [PAID, SHIPPED]),
+        (lambda old: [Order("jam"), old[1]], [NEW, PAID]),
+        (lambda old: [changed(old[1], item="jam")], [PAID | {"item": "jam"}]),
+        (lambda old: [*deepcopy(old)[::-1], Order("jam")], [PAID, SHIPPED, NEW]),
+    ],
+)
+def test_a_hidden_field_follows_its_item_through_a_list(client, change, expected):
+    assert modified(client, list[Order], [SHIPPED, PAID], change) == expected
+
+
+def test_a_hidden_field_stays_with_its_key_and_follows_a_moved_item(client):
+    stored = {"a": SHIPPED, "b": SHIPPED | {"history": ["created"]}, "c": PAID}
+    result = modified(client, dict[str, Order], stored, lambda old: {"b": deepcopy(old["b"]), "d": old["c"]})
+    assert result == {"b": stored["b"], "d": PAID}
+
+
+def test_modify_updates_derived_fields(client):
+    user = {"roles": ["admin"], "rights": ["act as admin"]}
+    assert modified(client, User, user, lambda old: changed(old, roles=["guest"]))["rights"] == ["act as guest"]
+    outdated = {"prices": [0], "total": 7, "distinct": [7]}
+    result = modified(client, Basket, outdated, lambda old: changed(old, prices=[2]))
+    assert result == {"prices": [2], "total": 2, "distinct": [2]}
+
+
+def test_stored_data_loads_after_either_remedy(client, logged):
+    @dataclass
+    class WithState:
+        item: str
+        history: list[str] = field(default_factory=lambda: ["created"])
+
+    @dataclass
+    class WithProperty:
+        item: str
+        history = property(lambda self: ["created"])
+
+    modified(client, Order, SHIPPED, lambda old: changed(old, item="jam"))
+    assert client.collection("v/", WithState).get("a") == WithState("jam", ["created", "shipped"])
+    assert client.collection("v/", WithProperty).get("a") == WithProperty("jam")
+    assert logged() == ["Order.history"]
