@@ -83,7 +83,7 @@ services:
       start_period: 30s
     ports: ["127.0.0.1:6379:6379", "127.0.0.1:8080:8080"]
 
-  # Generates on the order of a hundred reads and writes per second, so that the dashboards have data to show.
+  # Generates on the order of a hundred AP and CP requests per second, so that the dashboards have data to show.
   traffic:
     <<: *node
     profiles: [monitoring]
@@ -111,7 +111,7 @@ services:
       start_period: 30s
 
   grafana:
-    image: docker.io/grafana/grafana:11.6.0
+    image: docker.io/grafana/grafana:13.2.3
     profiles: [monitoring]
     restart: unless-stopped
     depends_on:

@@ -72,7 +72,8 @@ def overview() -> Dashboard:
         ),
         graph(
             "Errors and degraded replies",
-            "Failed operations by error code, and operations answered by fewer replicas than r or w.",
+            "Failed operations by error code, and operations answered by fewer replicas than r or w. The list of error "
+            "codes is empty while no operation fails.",
             {
                 "{{outcome}}": 'sum by (outcome) (rate(kvbus_operations_total{outcome!="ok"}[rate])) > 0',
                 "degraded": "sum(rate(kvbus_degraded_total[rate]))",
@@ -311,11 +312,11 @@ def storage() -> Dashboard:
         number("Tables", "Total size of the tables on all nodes.", "sum(kvbus_sstable_bytes)", unit="bytes", width=6),
         number(
             "Block cache hits",
-            "Share of blocks that were found in memory.",
+            "Share of blocks that were found in memory. The panel is empty while no read needs a block of a table.",
             f"{_HITS} / ({_HITS} + {_MISSES} > 0)",
             unit="percentunit",
             width=6,
-        ),
+        ).no_value("No block reads"),
         graph("Fsync latency p99", "Fsync latency of the commit log. Writes wait for the fsync.", _SYNCS, unit="s"),
         graph(
             "Bytes written",
@@ -339,7 +340,8 @@ def storage() -> Dashboard:
         ),
         graph(
             "Disk usage",
-            "Size of the tables by level and of the commit logs, summed over all nodes.",
+            "Size of the tables by level and of the commit logs, summed over all nodes. The list of levels is empty "
+            "while no node has flushed a memtable.",
             {"level {{level}}": "sum by (level) (kvbus_sstable_bytes) > 0", "log": "sum(kvbus_log_bytes)"},
             unit="bytes",
             stacked=True,

@@ -10,10 +10,12 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time
+from types import SimpleNamespace
 
 import pytest
 from ruamel.yaml import YAML
@@ -22,6 +24,8 @@ from kvbus import Client
 from kvbus.local.launch import readiness
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
+from tests.live.prometheus import Prometheus
+from tests.monitoring import BOARDS, expanded, need_promtool, panels
 from tests.tidy.tree import CHECKOUT
 
 FOLDER = CHECKOUT / "compose"
@@ -122,6 +126,45 @@ def test_entrypoint_runs_a_cluster_that_is_healthy_and_stops_cleanly(
         _wait_for_members(joining, (*NODES, JOINS))
     assert [container.stop() for container in containers] == [0, 0, 0, 0]
     assert all('"event": "stopped"' in container.log.read_text("utf-8") for container in containers)
+
+
+@pytest.mark.slow
+def test_each_query_has_data_from_the_traffic_or_its_panel_says_why_not(containers, tmp_path) -> None:
+    need_promtool()
+    nodes = dict(zip(NODES, containers, strict=False))
+    for container in nodes.values():
+        container.start()
+    for container in nodes.values():
+        _wait_for_members(container, NODES)
+    url = "kvbus://" + ",".join(f"127.0.0.1:{each.port}" for each in nodes.values())
+    http = {name: SimpleNamespace(http=f"127.0.0.1:{each.port + 3}") for name, each in nodes.items()}
+    everything = [panel for board in BOARDS for panel in panels(board)]
+    explained = [panel["title"] for panel in everything if "is empty while" in panel["description"]]
+    assert explained == ["Errors and degraded replies", "Block cache hits", "Disk usage"]
+
+    def with_empty_query():
+        return [
+            panel["title"]
+            for panel in everything
+            for query in panel["targets"]
+            if all(each["value"][1] == "NaN" for each in prometheus.ask_at(expanded(query["expr"], "10s"), time()))
+        ]
+
+    with (
+        closing(Prometheus(tmp_path / "prometheus", SimpleNamespace(names=NODES, node=http.get))) as prometheus,
+        subprocess.Popen([sys.executable, FOLDER / "traffic.py", url]) as traffic,
+    ):
+        try:
+            prometheus.wait_for()
+            wait_for(lambda: set(with_empty_query()) <= set(explained), with_empty_query, pause_seconds=1)
+        finally:
+            traffic.kill()
+
+    # The nodes' settings do not name the keyspace that the traffic has added.
+    assert [each.stop() for each in nodes.values()] == [0, 0, 0]
+    for container in containers:
+        container.start()
+    _wait_for_members(containers[-1], (*NODES, JOINS))
 
 
 def test_chown_does_not_delay_start_and_sigterm_interrupts_a_delayed_start(containers: list[Container]) -> None:
