@@ -24,7 +24,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - &micromamba
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
