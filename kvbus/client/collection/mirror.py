@@ -6,8 +6,9 @@ import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import dataclass
 from logging import getLogger
-from typing import TypeVar, cast
+from typing import Generic, TypeVar, cast
 
 from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key
@@ -22,6 +23,15 @@ _IMMUTABLE = frozenset({str, int, float, bool})
 _log = getLogger("kvbus.client")
 
 
+@dataclass(slots=True)
+class _Held(Generic[T]):
+    """A value with its stored siblings, from which every reader gets a new object."""
+
+    value: T
+    stored: Sequence[bytes]
+    needs_comparison: bool = True
+
+
 class MirrorState(Mapping[Key, T]):
     """A read-only mapping that receives the changes of a watch. Other threads may read it meanwhile."""
 
@@ -30,9 +40,7 @@ class MirrorState(Mapping[Key, T]):
 
     def __init__(self, decode: ChangeDecoder[T]) -> None:
         self._decode = decode
-        # Each value is kept with its stored siblings, from which every reader gets a new object.
-        self._values: dict[Key, tuple[T, Sequence[bytes]]] = {}
-        self._uncopyable: set[type] = set()
+        self._values: dict[Key, _Held[T]] = {}
         # The time up to which the watch has received all changes, and the time up to which they have been applied.
         self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
@@ -51,10 +59,10 @@ class MirrorState(Mapping[Key, T]):
 
     def copy(self) -> dict[Key, T]:
         """Return the current state as a ``dict``, which later changes do not affect."""
-        return {key: self._new_value(key, *held) for key, held in self._current().copy().items()}
+        return {key: self._new_value(key, held) for key, held in self._current().copy().items()}
 
     def __getitem__(self, key: Key) -> T:
-        return self._new_value(key, *self._current()[key])
+        return self._new_value(key, self._current()[key])
 
     def __contains__(self, key: object) -> bool:
         return key in self._current()
@@ -75,28 +83,31 @@ class MirrorState(Mapping[Key, T]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({ {key: value for key, (value, _) in self._values.copy().items()}!r})"
+        return f"{type(self).__name__}({ {key: held.value for key, held in self._values.copy().items()}!r})"
 
-    def _new_value(self, key: Key, value: T, stored: Sequence[bytes]) -> T:
-        """Return an object that equals ``value``, and that the caller may change without affecting other readers."""
-        if type(value) in _IMMUTABLE:
+    def _new_value(self, key: Key, held: _Held[T]) -> T:
+        """Return an object that equals the held one, and that the caller may change without affecting other readers."""
+        if type(value := held.value) in _IMMUTABLE:
             return value
         try:
-            decoded = cast("T", self._decode.view.decode(key, stored))
+            decoded = cast("T", self._decode.view.decode(key, held.stored))
         except InvalidValue:
             # A validator that reads the time may refuse a value that it has accepted before.
             return value
-        if type(value) in self._uncopyable or is_equal(value, decoded):
+        if not held.needs_comparison:
             return decoded
-        # Decoding is not repeatable, for example because a default factory fills a field that the JSON lacks.
+        if is_equal(value, decoded):
+            # If the JSON lacks a field, its default factory may give another value later, as ``date.today`` does.
+            held.needs_comparison = not self._decode.view.codec.is_stored_as(value, held.stored[0])
+            return decoded
         with suppress(Exception):
             # A copy is unequal if the value refers to an object that only its identity describes, such as a service.
             if is_equal(copied := deepcopy(value), value):
                 return copied
-        self._uncopyable.add(type(value))
+        held.needs_comparison = False
         return decoded
 
-    def _current(self) -> dict[Key, tuple[T, Sequence[bytes]]]:
+    def _current(self) -> dict[Key, _Held[T]]:
         """Return the values, unless nothing keeps them current any more."""
         if self._process != os.getpid():
             raise RuntimeError("a mirror can be read only inside its with block, and in the process that entered it")
@@ -130,7 +141,7 @@ class MirrorState(Mapping[Key, T]):
             if change.value is None:
                 self._values.pop(change.key, None)
             else:
-                self._values[change.key] = change.value, stored.values
+                self._values[change.key] = _Held(change.value, stored.values)
         self._note_applied()
         return stored.key is None
 

@@ -51,9 +51,6 @@ class Hooks:
 
     def check_read(self, value: object, stored: bytes, hidden: list[Instance] | None, *, reports: bool) -> None:
         """Report the stored fields that hooks have replaced, and add to ``hidden`` those that ``modify`` must keep."""
-        with suppress(Exception):
-            if self.json.dump(value) == stored:
-                return
         replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
         for instance, names in replaced if reports else ():
             for name in names:
@@ -82,7 +79,7 @@ class Hooks:
 
     def _replaced_fields(self, instance: Instance) -> Iterator[str]:
         schema, differences, (_, record, written) = self.json.schema, self.json.comparison.differences, instance
-        for name, field in schema.records[type(record)].fields.items():
+        for name, field in schema.records[record.__class__].fields.items():
             if field.get("init") is False and name in written and hooks_of(record, written):
                 # A stored field that is invalid has never been restored.
                 with suppress(Exception):
@@ -95,7 +92,7 @@ class Hooks:
         while getattr(value, "__pydantic_root_model__", False):
             value = value.root
         parts = items_of(value, written)
-        if isinstance(written, dict) and (record := self.json.schema.record_of(type(value))):
+        if isinstance(written, dict) and (record := self.json.schema.record_of(value.__class__)):
             fields = cast("dict[str, object]", written)
             yield Instance(path, value, fields)
             parts = ((name, _field(value, name), fields.get(name)) for name in record.fields)

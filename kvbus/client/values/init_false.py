@@ -27,10 +27,9 @@ def restore_fields(schema: Schema, loaded: Any, written: object, *, derives: boo
     """
     if getattr(loaded, "__pydantic_root_model__", False):
         return restore_fields(schema, loaded.root, written, derives=derives)
-    if isinstance(written, dict) and (record := schema.record_of(loaded.__class__)):
+    if written.__class__ is dict and (record := schema.record_of(loaded.__class__)):
         return _restore_record(schema, record, loaded, cast("dict[str, object]", written), derives)
-    items = items_of(loaded, cast("object", written))
-    return sum(restore_fields(schema, item, part, derives=derives) for _, item, part in items) > 0
+    return sum(restore_fields(schema, item, part, derives=derives) for _, item, part in items_of(loaded, written)) > 0
 
 
 def items_of(loaded: object, written: object) -> Iterable[tuple[object, object, object]]:
@@ -48,7 +47,7 @@ def items_of(loaded: object, written: object) -> Iterable[tuple[object, object, 
 def fields_filled_in_place(schema: Schema, spare: object, written: Mapping[str, object]) -> list[str]:
     """Return the fields with ``init=False`` to which the hooks assign no other object. This spoils ``spare``."""
     without_init = {
-        name: each for name, each in schema.records[type(spare)].fields.items() if each.get("init") is False
+        name: each for name, each in schema.records[spare.__class__].fields.items() if each.get("init") is False
     }
     defaults = {name: _default(field) for name, field in without_init.items()}
     _set_fields(spare, defaults)

@@ -178,6 +178,19 @@ async def test_reads_are_equal_although_a_default_factory_fills_a_missing_field(
             assert (flags.copy(), flags["search"].percents) == (before, [10])
 
 
+async def test_reads_stay_equal_if_a_default_factory_changes_its_value_only_later(kvbus_cluster):
+    today = [1]
+
+    class Offer(BaseModel):
+        day: int = Field(default_factory=lambda: today[0])
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("offer/tea", "{}")
+        async with client.collection("offer/", Offer).mirror() as offers:
+            before, today[0] = offers.copy(), 2
+            assert offers.copy() == before
+
+
 async def test_each_read_of_a_value_that_cannot_be_copied_is_a_new_object(kvbus_cluster):
     async with kvbus_cluster.async_client(keyspace="shop") as client:
         await client.put("limit/api", '{"rates":[10]}')
