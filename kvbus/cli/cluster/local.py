@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvbus.cli.cluster_options import ClusterOptions
-from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
+from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
 from kvbus.config.data_centres import Sites
 from kvbus.core.topology.document import Document
@@ -117,7 +117,7 @@ def up(
             # The cluster can differ from the request only if a file does, or if a stored topology overrides the files.
             if wanted and (switches or newest_document(chosen) is not None):
                 _apply_keyspaces(cluster_folder, wanted, may_apply=may_apply, is_confirmed=yes)
-            _warn_of_ignored_modes(cluster_folder, chosen)
+            _warn_of_ignored_modes(chosen)
         if output is Output.JSON:
             _print_nodes(cluster_folder.nodes(), output)
             return
@@ -127,22 +127,16 @@ def up(
         say(f"  {own_command()} get greeting --dir {shell_word(folder)}")
 
 
-def _warn_of_ignored_modes(cluster_folder: ClusterFolder, nodes: Sequence[LocalNode]) -> None:
-    """Repeat the warning that the nodes have only logged. The cluster is running, so a failure is not an error."""
-    from kvbus.cli.connection import connected
+def _warn_of_ignored_modes(nodes: Sequence[LocalNode]) -> None:
+    """Warn about the modes in the nodes' files that a switch overrides. The nodes only log that."""
     from kvbus.cli.status.ignored_modes import ignored_mode_warnings
-    from kvbus.cli.status.survey import survey_cluster
+    from kvbus.local.config_files import configured_modes
 
-    document = newest_document(nodes)
-    if document is None or not any(document.was_switched(each.name) for each in document.keyspaces):
+    if (document := newest_document(nodes)) is None:
         return
-    try:
-        with connected(ClusterOptions(cluster_folder.folder)) as connection:
-            warnings = list(ignored_mode_warnings(survey_cluster(connection, DEFAULT_DEADLINE_MS)))
-    except KvbusError as error:
-        warnings = [f"the modes of the keyspaces could not be compared with the nodes' files: {error}"]
-    for warning in warnings:
-        print_stderr(f"kvbus: {warning}")
+    if switched := {each.name: each.mode for each in document.keyspaces if document.was_switched(each.name)}:
+        for warning in ignored_mode_warnings(switched, {node.name: configured_modes(node) for node in nodes}):
+            print_stderr(f"kvbus: {warning}")
 
 
 def _record_switches(nodes: Sequence[LocalNode]) -> None:

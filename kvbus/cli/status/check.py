@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
 
 import typer
@@ -18,7 +18,7 @@ from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, repor
 from kvbus.cli.status.findings import access_warnings, disk_warnings, findings, loss_warnings, names, restart_warnings
 from kvbus.cli.status.ignored_modes import ignored_mode_warnings
 from kvbus.cli.status.keyspace_sizes import quota_warnings
-from kvbus.cli.status.survey import survey_cluster
+from kvbus.cli.status.survey import Survey, survey_cluster
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 
@@ -61,12 +61,19 @@ def check(
         *quota_warnings(survey),
         *restart_warnings(survey),
         *access_warnings(survey),
-        *ignored_mode_warnings(survey),
+        *_mode_warnings(survey),
         *_warnings(survey.topology),
     ):
         print_stderr(f"kvbus: {warning}")
     if problems:
         raise typer.Exit(EXIT_ERROR)
+
+
+def _mode_warnings(survey: Survey) -> Iterator[str]:
+    keyspaces = cast("Mapping[str, Mapping[str, str]]", survey.hello["keyspaces"])
+    ignored = {node: report.hello.get("ignored_modes", {}) for node, report in survey.reports.items()}
+    modes = {name: each["mode"] for name, each in keyspaces.items()}
+    return ignored_mode_warnings(modes, cast("Mapping[str, Mapping[str, str]]", ignored))
 
 
 def _warnings(topology: Mapping[str, object]) -> list[str]:

@@ -1,7 +1,7 @@
 """Fields whose values a hook replaces: ``__post_init__``, ``model_post_init`` or a model's own ``__init__``.
 
 A hook may derive a field or only give it its first value, and no rule can tell which. The hook's value therefore wins
-in puts and reads, and the program is told. ``modify`` keeps a stored value that a change in place has hidden from it.
+in puts and reads, with a warning in the log. ``modify`` keeps a stored value that a change in place has hidden.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ def client(kvbus_cluster):
 
 @pytest.fixture
 def logged(caplog, monkeypatch):
-    """Return a function that lists the fields about which the program has been told."""
+    """Return a function that lists the fields that the log names."""
     monkeypatch.setattr(hooks, "_reported", set())
     return lambda: [f"{kind}.{name}" for name, kind in re.findall(r"the field (\w+) of (\w+) has", caplog.text)]
 
