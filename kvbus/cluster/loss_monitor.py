@@ -204,8 +204,6 @@ class LossMonitor:
 
     def has_unrecorded_loss(self) -> bool:
         """Return whether the end of the rebuild waits for the record of a loss, which may need absent members."""
-        if self.may_end_rebuild():
-            return False
         document, reports = self._topology.state, self._latest_reports()
         return any(loss_rules.shows_loss(document, each, reports) for each in self._open_partitions())
 

@@ -60,6 +60,7 @@ UNSAFE = [
     ({1}, {"rebuilding": {2}}, "n3"),
     ({1}, {"move": REPLACING}, "n1, n3"),
     ({1, 4}, {"move": MOVING}, "n1, n3"),
+    ({1, 4}, {"move": MOVING._replace(epoch=EPOCH - 1)}, "n1, n3"),
     ({4}, {"move": MOVING, "rebuilding": {1}}, "n2"),
     ({1, 2}, {"move": ADDING}, "n1"),
     ({1, 3}, {"owners": 4, "move": ADDING}, "n1, n3"),

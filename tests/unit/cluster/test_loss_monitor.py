@@ -374,3 +374,15 @@ def test_rebuild_waits_for_a_record_only_if_the_reports_show_a_loss(peers, may_e
     for peer, is_emptied in enumerate(peers, start=1):
         node.hear(peer, None, is_emptied=is_emptied)
     assert (node.monitor.has_unrecorded_loss(), node.monitor.may_end_rebuild()) == (is_unrecorded, may_end)
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_supported", "waits"), [("ap", True, True), ("ap", False, False), ("cp", True, False)]
+)
+def test_only_ap_data_among_members_that_send_reports_waits_for_them(mode, is_supported, waits):
+    node = Node(None, mode=mode, is_emptied=True)
+    node.topology.update(replace(node.topology.state, owners=((1, 2),), goal=((0, 2),)))
+    node.is_supported = is_supported
+    assert node.monitor.movable([0]) == ([] if waits else [0])
+    node.topology.update(replace(node.topology.state, owners=((0, 2),)))
+    assert node.monitor.may_end_rebuild() is not waits

@@ -404,6 +404,11 @@ def test_replica_moves_only_if_that_hides_no_loss(states, losses, may_move):
     assert may_take_over(document(losses, goal=((0, 2),)), 0, 2, directories(*states), diverged=0) is may_move
 
 
+def test_replica_of_an_intact_source_moves_without_the_other_owners():
+    moving = document(size=4, owners=((0, 1, 2),), goal=((0, 1, 3),))
+    assert may_take_over(moving, 0, 3, directories("silent", "silent", "intact"), diverged=0)
+
+
 def test_replica_without_a_source_needs_no_report():
     assert may_take_over(document(goal=((0, 1, 2),)), 0, 2, {}, diverged=0)
 
