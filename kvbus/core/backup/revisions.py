@@ -12,19 +12,14 @@ def rev_base_after_loss(rev_base: int, now_ms: int) -> int:
 
 
 def next_rev_base(highest: int, taken_at_ms: int, now_ms: int) -> int:
-    """Return a ``rev_base`` above every revision that clients may still hold when a backup is restored.
+    """Return a ``rev_base`` above every revision that clients may still hold when a backup or a snapshot is restored.
 
     ``highest`` is the highest revision that is recorded in the backup or in the target keyspace. Clients may hold even
     higher revisions if the same backup was restored before, into a cluster that has since been lost. The result
     therefore also grows by one every microsecond, which is faster than a Raft log grows. It stays below 2^53, so that
     JavaScript clients can represent it exactly.
+
+    The margin for lost data is added to the clock only. If it added up, the clock would need years to overtake an
+    earlier restore of which the backup knows nothing.
     """
     return max(now_ms * 1000 + _LOSSES_GAP, highest + REVISION_GAP + max(0, now_ms - taken_at_ms) * 1000)
-
-
-def rev_base_after_adoption(rev_base: int, taken_after_ms: int, now_ms: int) -> int:
-    """Return a ``rev_base`` above every revision since the snapshots, which know nothing of later losses.
-
-    A long series of adoptions would use up the integers below 2^53, so the margin for those losses ends at 2^52.
-    """
-    return next_rev_base(rev_base + (_LOSSES_GAP if rev_base < 1 << 52 else 0), taken_after_ms, now_ms)

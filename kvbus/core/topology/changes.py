@@ -30,7 +30,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from kvbus.core.backup.revisions import rev_base_after_adoption
+from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.topology.document import Document, Entry, Move, Rows
@@ -357,16 +357,13 @@ def finish_adoption(document: Document, lineage: str, keyspaces: Iterable[Keyspa
     This cancels a switch of modes, because the images may hold different stages of its copy.
 
     Clients of version 0.7 and earlier know no lineage, and ignore a topology with a lower epoch than they have seen.
-    The epoch therefore catches up with the seconds since 2025, which grow faster than the epochs of any cluster. It
-    thus also gives a time before the images, so that a second adoption of the same images gets higher revisions.
+    The epoch therefore catches up with the seconds since 2025, which grow faster than the epochs of any cluster.
     """
     if document.lineage == lineage:
         return document
     after = document.without_switch()
-    taken_after_ms = (document.epoch + _YEAR_2025_SECONDS) * 1000
     for keyspace in keyspaces:
-        rev_base = rev_base_after_adoption(keyspace.rev_base, taken_after_ms, now_ms)
-        after = set_keyspace(after, replace(keyspace, rev_base=rev_base))
+        after = set_keyspace(after, replace(keyspace, rev_base=next_rev_base(keyspace.rev_base, now_ms, now_ms)))
     features = tuple(sorted({*after.features, ADOPTION}))
     epoch = Epoch(max(document.epoch + 1, now_ms // 1000 - _YEAR_2025_SECONDS))
     return replace(after, epoch=epoch, lineage=lineage, features=features)

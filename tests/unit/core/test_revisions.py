@@ -1,7 +1,5 @@
 """A cluster that goes back in time issues higher revisions than it has issued since."""
 
-import pytest
-
 from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base, rev_base_after_loss
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Topology
@@ -29,15 +27,15 @@ def highest_after_losses(rev_base):
     return rev_base + REVISION_GAP
 
 
-@pytest.mark.parametrize("snapshot", [FIRST, adopt(FIRST, NOW_MS - HOUR_MS)], ids=["new", "adopted"])
-def test_adoption_exceeds_64_decisions_about_lost_data(snapshot):
-    assert base_of(adopt(snapshot, NOW_MS + HOUR_MS)) > highest_after_losses(base_of(snapshot))
+def test_adoption_exceeds_64_decisions_about_lost_data():
+    assert base_of(adopt(FIRST, NOW_MS + HOUR_MS)) > highest_after_losses(0)
 
 
-@pytest.mark.parametrize("snapshot", [FIRST, adopt(FIRST, NOW_MS - HOUR_MS)], ids=["new", "adopted"])
-def test_second_adoption_of_the_same_snapshots_exceeds_the_first(snapshot):
-    first, second = (base_of(adopt(snapshot, now_ms)) for now_ms in (NOW_MS, NOW_MS + HOUR_MS))
-    assert second - first == HOUR_MS * 1000
+def test_clock_overtakes_the_adoptions_that_older_snapshots_and_backups_do_not_know():
+    once = adopt(FIRST, NOW_MS - 13 * 24 * HOUR_MS)
+    twice = adopt(once, NOW_MS)
+    assert base_of(adopt(FIRST, NOW_MS + HOUR_MS)) > base_of(twice)
+    assert next_rev_base(base_of(once), NOW_MS - HOUR_MS, NOW_MS + HOUR_MS) > base_of(twice)
 
 
 def test_restore_into_a_new_cluster_exceeds_the_losses_and_an_adoption_since_the_backup():
