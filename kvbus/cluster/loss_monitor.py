@@ -16,6 +16,7 @@ from kvbus.cluster.loss_rules import DirectoryReport, GroupEvidence
 from kvbus.cluster.readiness import Readiness
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.placement.tags import key_partition
 from kvbus.core.remains import Remains, ReportsRemains
 from kvbus.core.tick import Effects
 from kvbus.core.topology.document import FIRST_EPOCH, Document
@@ -167,10 +168,7 @@ class LossMonitor:
 
     def has_leaderless_keyspaces(self) -> bool:
         """Return whether a keyspace keeps its data in partitions without Raft groups, as an AP keyspace does."""
-        return bool(self._leaderless_keyspaces())
-
-    def _leaderless_keyspaces(self) -> list[str]:
-        return [name for name, each in self._keyspaces.items() if not self._capabilities[each.mode].uses_raft_groups]
+        return any(not self._capabilities[each.mode].uses_raft_groups for each in self._keyspaces.values())
 
     def _raft_keyspaces(self) -> list[Keyspace]:
         return [each for each in self._keyspaces.values() if self._capabilities[each.mode].uses_rev_base]
@@ -289,10 +287,18 @@ class LossMonitor:
             if after.entries[node].is_leaving and not document.entries[node].is_leaving:
                 name = after.entries[node].member.name
                 raise BadRequest(f"data is lost, and the volume of {name} could not return once it has left; {remedy}")
-        keyspace = _switched_keyspace(document, after)
-        if losses.partitions and keyspace in self._leaderless_keyspaces():
-            raise BadRequest(f"data of {keyspace} is lost, and a switch of modes would make that permanent; {remedy}")
+        keyspace = self._keyspaces.get(_switched_keyspace(document, after))
+        if keyspace is not None and self._hides_lost_keys(keyspace, losses):
+            raise BadRequest(f"data of {keyspace.name} is lost, and a switch would make that permanent; {remedy}")
         return after
+
+    def _hides_lost_keys(self, keyspace: Keyspace, losses: Losses) -> bool:
+        """Return whether a keyspace has lost partitions that keep serving."""
+        if self._capabilities[keyspace.mode].uses_raft_groups:
+            return False
+        if keyspace.placement == "one":
+            return key_partition(keyspace.name, keyspace.placement, b"", self._topology.shift) in losses.partitions
+        return bool(losses.partitions)
 
     def force_remove(self, remove: Callable[[Document], Document], document: Document) -> Document:
         """Apply a removal with ``--force``, which is a consent to the losses of the removed members' partitions."""

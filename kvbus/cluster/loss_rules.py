@@ -103,10 +103,10 @@ class GroupEvidence:
         previous = self.losses.groups.get(self.group)
         kept = self._newest_usable_position(witnesses)
         outcome = self._outcome(previous, kept, witnesses)
-        # A group without keyspaces lacks no write that a client could miss. If it has no data left, it still waits,
-        # because the volumes with the other keyspaces' data could not rejoin a group that had started again.
-        is_harmless = outcome is Outcome.INCOMPLETE and not has_keyspaces
-        if is_harmless or (outcome in (Outcome.LOST, Outcome.INCOMPLETE) and self._consent() is not None):
+        # A group without keyspaces lacks no write that a client could miss. If it has no data left, it still waits for
+        # its volumes, because they could not bring the other keyspaces' data back once the group had started again.
+        is_harmless = not has_keyspaces and (outcome is Outcome.INCOMPLETE or self._has_all_volumes(previous))
+        if outcome in (Outcome.LOST, Outcome.INCOMPLETE) and (is_harmless or self._consent() is not None):
             outcome = Outcome.ACCEPTED
         if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
             return None
@@ -165,6 +165,12 @@ class GroupEvidence:
             return False
         count = sum(each.last_index > 0 if node in witnesses else each.has_data for node, each in replicas.items())
         return 2 * count > self.size
+
+    def _has_all_volumes(self, loss: GroupLoss | None) -> bool:
+        """Return whether the group is lost, and no member still has the directory with which it was."""
+        if loss is None or loss.outcome is not Outcome.LOST:
+            return False
+        return not any(loss.directories.get(node) == report.directory_id for node, report in self.reports.items())
 
     def _lost_directories(self) -> dict[NodeIndex, str]:
         return {
@@ -242,7 +248,8 @@ def is_accounted_for(document: Document, partition: int, node: NodeIndex, report
     """
     losses, nodes = document.losses, holders(document, partition)
     if partition in losses.partitions:
-        return not reports[node].is_emptied or losses.emptied.get(node) == reports[node].directory_id
+        # A member that has received the partition since its loss has nothing to add to the record.
+        return not reports[node].is_emptied or losses.emptied.get(node) in (None, reports[node].directory_id)
     if partition in losses.weakened and losses.weakened_by.get(node) == reports[node].directory_id:
         return True
     if mask_of(nodes) & diverged or _find_consent(

@@ -44,3 +44,13 @@ def test_decommission_that_has_begun_waits_for_the_volume():
     return_volumes(cluster, volumes)
     cluster.await_rebalance()
     assert "n6" not in cluster.world.members()
+
+
+def test_keyspace_in_one_partition_is_switched_unless_that_partition_is_lost():
+    cluster = Cluster(ONLY_AP)
+    for name in (names := ["a", "b", "c", "d"]):
+        assert not cluster.admin("keyspace", name=name, placement="one")
+    by_loss = {OWNERS[0] in cluster.world.owners(name, b""): name for name in names}
+    lose_volumes(cluster)
+    assert "is lost" in str(cluster.switch(by_loss[True]))
+    assert cluster.switch(by_loss[False]) is None

@@ -224,6 +224,19 @@ def test_group_without_keyspaces_waits_for_its_volumes_but_reports_no_missing_wr
     assert outcome([INTACT, EMPTIED, EMPTIED], has_keyspaces=False) is ACCEPTED
 
 
+@pytest.mark.parametrize(
+    ("previous", "has_keyspaces", "expected"),
+    [
+        (recorded(LOST, "abc"), False, ACCEPTED),
+        (recorded(LOST, "abc"), True, None),
+        (recorded(LOST, ["a", "b", "v2"]), False, None),
+        (recorded(ACCEPTED, "abc"), False, LOST),
+    ],
+)
+def test_unused_group_continues_when_its_volumes_are_back_without_entries(previous, has_keyspaces, expected):
+    assert outcome([EMPTIED] * 3, previous, has_keyspaces=has_keyspaces) is expected
+
+
 # ── partitions without Raft groups ──
 
 
@@ -362,6 +375,11 @@ def test_moved_partition_waits_for_the_volumes_of_its_earlier_owners(former_owne
     losses = lost_partition("a", "v1" if former_owner == "emptied" else "b")
     moved, reports = document(losses, owners=((0, 2),)), directories("intact", former_owner, new_owner)
     assert with_emptied_partitions(moved, reports) == (Losses(epoch=1) if is_back else losses)
+
+
+def test_member_that_has_received_a_lost_partition_can_be_rebuilt():
+    moved = document(lost_partition("v0", "v1"), owners=((0, 2),))
+    assert is_accounted_for(moved, 0, 2, directories("intact", "intact", "emptied"), diverged=0)
 
 
 def test_partition_with_its_owners_waits_for_no_other_volume():
