@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain, zip_longest
 from operator import eq
 from uuid import uuid4
 
@@ -307,7 +308,17 @@ def _with_sole_member_moved(document: Document, config: NodeConfig) -> Document:
 
 
 def _other_members(config: NodeConfig) -> list[str]:
-    return [member.client for member in config.members if member.name != config.name]
+    """Return the client addresses of the other members in the file, in the order in which to ask them.
+
+    Each silent address costs a timeout, and the nodes of a machine fail together. The racks therefore take turns, and
+    this node's own rack comes last.
+    """
+    racks: dict[tuple[str, str], list[str]] = {}
+    for member in sorted(config.members, key=lambda member: member.name == config.name):
+        racks.setdefault((member.dc, member.rack), []).append(member.client)
+    me = next(member for member in config.members if member.name == config.name)
+    *neighbours, _ = racks.pop((me.dc, me.rack))
+    return [*filter(None, chain.from_iterable(zip_longest(*racks.values()))), *neighbours]
 
 
 def _explain_missing_data(config: NodeConfig) -> str:
@@ -322,7 +333,10 @@ def _explain_missing_data(config: NodeConfig) -> str:
             f"{problem}; mount its volume. If the volume is lost, replace initial_members with join and the address of "
             "a running member, or remove existing to create a new, empty cluster"
         )
-    return f"{problem}; it waits until a member that has its data admits it. If its volume still exists, mount it"
+    return (
+        f"{problem}; it waits until one of initial_members admits it. If its volume still exists, mount it. If all of "
+        "them have lost their volumes, replace initial_members with join and the address of a member that has its data"
+    )
 
 
 def _members_to_contact(

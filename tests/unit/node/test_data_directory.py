@@ -106,3 +106,10 @@ def test_topology_of_a_later_version_is_not_called_damaged(later: dict[str, obje
     disk.replace("topology.json", json.dumps({**stored, "document": {**document, "check": "0"}}).encode())
     with pytest.raises(CorruptionError):
         start(disk, FIRST, members)
+
+
+def test_node_without_data_asks_the_other_racks_in_turn_and_its_own_rack_last() -> None:
+    founders = tuple(replace(member(f"n{number}"), rack=rack) for number, rack in enumerate("aaabbc", start=1))
+    members = Members(FIRST)
+    start(MemoryDisk(), replace(FIRST, existing=True, members=founders), members)
+    assert members.asked == [([f"tcp://n{number}:1" for number in (4, 6, 5, 1, 2)], "")]
