@@ -6,7 +6,7 @@ import fcntl
 import os
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
-from errno import EDQUOT, EEXIST, ENOSPC
+from errno import EDQUOT, EEXIST, ENOENT, ENOSPC
 from pathlib import Path
 from time import sleep
 
@@ -33,17 +33,25 @@ _sync_data: Callable[[int], None] = getattr(os, "fdatasync", sync_descriptor)
 class OsFolder:
     """A :class:`~kvbus.ports.disk.Disk` in the directory ``root`` that does not lock the directory.
 
-    It is meant for the worker processes of the node that holds the lock.
+    It is meant for the worker processes of the node that holds the lock. ``lock_status`` identifies that node's lock
+    file. Once ``root`` leads to another directory, every operation fails as if the directory had been deleted.
     """
 
-    def __init__(self, root: str | os.PathLike[str]) -> None:
-        self._root = Path(root).absolute()
+    def __init__(self, root: str | os.PathLike[str], lock_status: os.stat_result | None = None) -> None:
+        self._root, self._lock_status = Path(root).absolute(), lock_status
         self._files = ReadFiles(max_read_files())
 
     @property
     def root(self) -> str:
         """The directory's absolute path."""
         return str(self._root)
+
+    def is_in_place(self) -> bool:
+        """Return whether the directory is still at the path where it was locked."""
+        try:
+            return self._lock_status is None or os.path.samestat(os.stat(self._root / _LOCK_NAME), self._lock_status)
+        except FileNotFoundError:
+            return False
 
     def free_bytes(self) -> int | None:
         """Return the free space, or None if the file system does not report it."""
@@ -94,7 +102,7 @@ class OsFolder:
             # Use a hard link, because a rename would replace any file that has taken the target name by now.
             self._path(target).hardlink_to(blank)
         finally:
-            blank.unlink(missing_ok=True)
+            self._path(target).with_name(BLANK_NAME).unlink(missing_ok=True)
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> OsAppendFile:
         """Open a zero-filled file for appending. See :meth:`kvbus.ports.disk.Disk.reuse`."""
@@ -116,7 +124,8 @@ class OsFolder:
             raise
         finally:
             os.close(descriptor)
-        temporary.replace(target)
+        # The directory may have been replaced during the fsync.
+        temporary.replace(self._path(path))
         sync_folder(target.parent)
 
     def sync(self, path: str) -> None:
@@ -137,13 +146,12 @@ class OsFolder:
 
     def remove(self, path: str) -> None:
         """Remove the file. See :meth:`kvbus.ports.disk.Disk.remove`."""
-        target = self._path(path)
         with suppress(OSError):
-            _free_space(target)
-        target.unlink()
+            _free_space(self._path(path))
+        self._path(path).unlink()
 
-    def __reduce__(self) -> tuple[type[OsFolder], tuple[str]]:
-        return OsFolder, (str(self._root),)
+    def __reduce__(self) -> tuple[type[OsFolder], tuple[str, os.stat_result | None]]:
+        return OsFolder, (str(self._root), self._lock_status)
 
     def _make_parent(self, target: Path) -> None:
         # Never create the root. If it was moved or deleted, a new root would receive files that belong in the old one.
@@ -154,6 +162,8 @@ class OsFolder:
         parts = path.split("/") if path else []
         if ".." in parts or path.startswith("/"):
             raise ValueError(f"{path!r} leads out of the data directory")
+        if not self.is_in_place():
+            raise FileNotFoundError(ENOENT, "The data directory was moved or deleted", str(self._root))
         return self._root.joinpath(*parts)
 
 
@@ -179,6 +189,8 @@ class OsDisk(OsFolder):
             raise ConfigError(
                 f"{self._root} is used by another process: stop it, or give this node a data directory of its own"
             ) from error
+        # The open descriptor keeps other files from getting this inode number.
+        self._lock_status = os.fstat(self._lock)
 
     def stamp(self) -> str:
         """Return a value that distinguishes this directory from its copies.
@@ -192,16 +204,9 @@ class OsDisk(OsFolder):
             status = os.fstat(self._lock)
             return f"{status.st_ino:x}-{status.st_ctime_ns:x}"
 
-    def is_in_place(self) -> bool:
-        """Return whether the directory is still at the path where it was opened."""
-        try:
-            return os.path.samestat(os.stat(self._root / _LOCK_NAME), os.fstat(self._lock))
-        except FileNotFoundError:
-            return False
-
     def restamp(self) -> str:
         """Recreate the stamp file and return the new value of :meth:`stamp`."""
-        recreate_stamp_file(self._stamp_path)
+        recreate_stamp_file(str(self._path(STAMP_NAME)))
         return self.stamp()
 
     def close(self) -> None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import pickle
 import resource
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -31,6 +34,31 @@ def test_directory_is_locked_exclusively(disk: OsDisk, tmp_path: Path) -> None:
 def test_closed_directory_can_be_opened_again(tmp_path: Path) -> None:
     OsDisk(tmp_path).close()
     OsDisk(tmp_path).close()
+
+
+@pytest.mark.parametrize("is_in_worker", [False, True], ids=["node", "worker"])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        lambda disk: disk.replace("file", b"old"),
+        lambda disk: disk.create("other"),
+        lambda disk: disk.create("folder/other"),
+        lambda disk: disk.reuse("file", fill_step_bytes=0),
+        lambda disk: disk.blank("file", "spare", size_bytes=1),
+        lambda disk: disk.remove("file"),
+        lambda disk: disk.read("file"),
+    ],
+)
+def test_directory_that_has_replaced_the_locked_one_is_not_touched(tmp_path: Path, operation, is_in_worker) -> None:
+    root = tmp_path / "replaced"
+    with closing(OsDisk(root)) as old:
+        sent = pickle.dumps(old) if is_in_worker else None
+        shutil.rmtree(root)
+        with closing(OsDisk(root)) as new:
+            new.replace("file", b"new")
+            with pytest.raises(FileNotFoundError, match="moved or deleted"):
+                operation(pickle.loads(sent) if sent else old)
+            assert (sorted(os.listdir(root)), new.read("file")) == (["LOCK", "file"], b"new")
 
 
 def test_moved_directory_is_detected_and_not_recreated(disk: OsDisk, tmp_path: Path) -> None:
