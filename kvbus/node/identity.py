@@ -19,6 +19,11 @@ above every incarnation that may have been used. The copy can compute that incar
 incarnation that is 256 or more intervals ahead of the clock. A start that would exceed this limit waits for the next
 15-second interval. The first start of a copy always waits.
 
+A node that has never had a peer does not wait, because a script may start the node of a ``LocalStore`` every second.
+Its incarnation passes the limit, but its version epochs do not: it takes them from the limit's block, at an offset that
+grows with the time within the interval. They are therefore above those of every earlier start, also of another copy.
+If the node later gains peers, they treat its incarnation like one that a wrong clock has put ahead.
+
 A lost directory can be ahead of the clock, for example because it was a copy. The directory that replaces it learns
 this from the hello of a peer, stores the next incarnation and restarts. The lost directory may also have had starts
 that no peer has seen, so the node then continues at the limit, as a copy does.
@@ -57,6 +62,7 @@ _YEAR_2025_MS = 1_735_689_600_000
 _INTERVAL_MS = INCARNATION_SECONDS * 1000
 _INCARNATION_BITS = 26
 """The number of upper bits of a 64-bit version epoch that hold the incarnation. The rest count within one start."""
+_EPOCH_BITS = 64 - _INCARNATION_BITS
 _MODE_CHANGED = (
     "keyspace {name} has data of mode {previous} here, and the configuration says {value}; restore "
     "mode = {previous!r}, start the node, and then run: kvbus keyspace set {name} --mode {value}"
@@ -146,6 +152,8 @@ class NodeIdentity:
     """See :class:`kvbus.cluster.rollback_detector.RollbackDetector`."""
     unchecked_incarnation: int = 0
     """The incarnation of the start at ``unchecked_since_ms``, if that is set."""
+    first_epoch: int = 0
+    """The first version epoch of the latest start if the clock has determined it, or 0 if the incarnation has."""
 
     def find_loss(self, lsn: int) -> str:
         """Describe the loss if the log ends at ``lsn``, before an LSN that this file records. Else return nothing."""
@@ -209,12 +217,14 @@ class IdentityFile:
         wait: Callable[[float], object] = do_not_wait,
         *,
         is_secured: bool = False,
+        is_alone: bool = False,
     ) -> NodeIdentity:
         """Create the identity of an empty directory or check the existing one, and durably increase the incarnation.
 
         ``wall_ms`` is the wall clock in ms since 1970. It determines the incarnation of a copy and of a directory that
-        has not joined yet. ``wait`` sleeps for up to 15 seconds if the incarnation may not be used yet. The result
-        includes the lease saved by a clean shutdown, but the lease is removed from the file.
+        has not joined yet. ``wait`` sleeps for up to 15 seconds if the incarnation may not be used yet. ``is_alone``
+        means that the node is the only member. The result includes the lease saved by a clean shutdown, but the lease
+        is removed from the file.
 
         Raises:
             ConfigError: The directory belongs to another node, cluster or layout. This is also raised if the clock is
@@ -239,7 +249,7 @@ class IdentityFile:
                 "initial_members and replicas. Raise the replication factor with kvbus replicas, and give a new node "
                 "[cluster] join"
             )
-        started = replace(identity, incarnation=identity.incarnation + 1, is_secured=is_secured)
+        started = replace(identity, incarnation=identity.incarnation + 1, is_secured=is_secured, first_epoch=0)
         if identity.min_incarnation:
             # The lease would span the incarnations in between, which belong to another directory.
             incarnation = max(started.incarnation, identity.min_incarnation)
@@ -266,7 +276,14 @@ class IdentityFile:
         if started.copy_of:
             started = replace(started, has_met_founders=False)
         clock_incarnation, past_ms = divmod(wall_ms - _YEAR_2025_MS, _INTERVAL_MS)
-        if started.incarnation - clock_incarnation == MAX_INCARNATIONS_AHEAD:
+        limit = clock_incarnation + MAX_INCARNATIONS_AHEAD
+        # The upper half of the block stays free for the epochs of a long run.
+        clock_epoch = (limit << _EPOCH_BITS) + (past_ms << _EPOCH_BITS - 1) // _INTERVAL_MS
+        is_clock_set_back = clock_epoch <= (identity.first_epoch or (identity.incarnation + 1 << _EPOCH_BITS) - 1)
+        has_had_peers = identity.joined or identity.min_incarnation > 0 or not is_alone
+        if started.incarnation >= limit and not (has_had_peers or is_clock_set_back):
+            started = replace(started, first_epoch=clock_epoch)
+        elif started.incarnation == limit:
             # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and
             # waiting could take arbitrarily long.
             seconds = (_INTERVAL_MS - past_ms) / 1000
@@ -380,6 +397,7 @@ class IdentityFile:
             **({"met_founders": True} if identity.has_met_founders else {}),
             **({"unchecked_since_ms": identity.unchecked_since_ms} if identity.unchecked_since_ms else {}),
             **({"unchecked_incarnation": identity.unchecked_incarnation} if identity.unchecked_since_ms else {}),
+            **({"first_epoch": identity.first_epoch} if identity.first_epoch else {}),
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -443,6 +461,7 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
             has_met_founders=bool(fields.get("met_founders", False)),
             unchecked_since_ms=_unsigned(fields.get("unchecked_since_ms", 0), 64),
             unchecked_incarnation=_unsigned(fields.get("unchecked_incarnation", 0), _INCARNATION_BITS),
+            first_epoch=_unsigned(fields.get("first_epoch", 0), 64),
             votes={
                 group: HardState(term, vote) for group, term, vote in cast("list[list[int]]", fields.get("votes", []))
             },

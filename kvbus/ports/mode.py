@@ -158,6 +158,11 @@ class ModeContext:
     """The incarnation that started at ``restored_at_ms``. It dates the node's own writes without a clock."""
     may_vote: Callable[[int, Remains], bool] = lambda group, remains: True
     """Returns whether a Raft replica may take part in an election, which it may not while data could be lost."""
+    first_epoch: int = 0
+    """If it is not 0, the first version epoch of this start, which then does not follow from ``incarnation``.
+
+    It is set if a node that has never had a peer starts from a copy, or more than four times a minute.
+    """
 
     @property
     def is_rebuilding(self) -> bool:

@@ -219,6 +219,31 @@ def test_no_incarnation_is_reused_across_restores_and_restarts(seed: int) -> Non
     assert len(set(life.used)) == len(life.used)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_sole_node_never_waits_and_its_version_epochs_rise_across_restores_and_restarts(seed: int) -> None:
+    random, now_ms, disk, waits, epochs = Random(seed), NOW_MS, MemoryDisk(), list[float](), list[int]()
+    copies = []
+    for number in range(60):
+        for _ in range(random.choice([1, 1, 4, 300])):
+            started = identity_on(disk).start("demo", "n1", "one", now_ms, waits.append, is_alone=True)
+            epochs.append(started.first_epoch or started.incarnation << 38)
+            now_ms += random.choice([1, 700])
+        now_ms += random.choice([0, 20_000, 4_000_000])
+        copies.append(disk.kill())
+        disk = random.choice(copies).kill()
+        disk.stamped = f"copy {number}"
+    assert (waits, epochs) == ([], sorted({*epochs}))
+
+
+@pytest.mark.parametrize(("is_alone", "later_ms"), [(False, 1), (True, -1)], ids=["gains a peer", "clock is set back"])
+def test_version_epochs_rise_when_a_sole_node_stops_taking_them_from_the_clock(is_alone: bool, later_ms: int) -> None:
+    file = identity_on(MemoryDisk())
+    for number in range(300):
+        last = file.start("demo", "n1", "one", NOW_MS + number, is_alone=True)
+    started = file.start("demo", "n1", "one", NOW_MS + 299 + later_ms, is_alone=is_alone)
+    assert started.first_epoch == 0 < last.first_epoch >> 38 < started.incarnation
+
+
 def test_start_waits_only_after_a_burst_of_restarts() -> None:
     disk, waits = MemoryDisk(), list[float]()
     for _ in range(257):
