@@ -187,6 +187,7 @@ def _context(
         metrics=metrics,
         incarnation=identity.incarnation,
         start_id=identity.starts[-1].start_id if identity.starts else 0,
+        first_epoch=identity.first_epoch,
         hold_floor=identity.epoch_range_start,
         repair_seconds=config.repair_seconds,
         repair_far_bytes_s=config.repair_far_bytes_s,
@@ -295,7 +296,8 @@ def _gossip(
 def _watches(context: ModeContext, registry: ModeRegistry) -> WatchHandler:
     return WatchHandler(
         me=context.me,
-        incarnation=context.incarnation,
+        # Two copies of a directory can start with the same incarnation.
+        incarnation=context.incarnation ^ context.start_id,
         topology=context.topology,
         keyspaces=registry.keyspaces,
         operations=registry.operations,

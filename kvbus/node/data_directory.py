@@ -99,7 +99,13 @@ class DataDirectory:
         self._reserved_space = ReservedSpace(disk)
         self.identity = self._reserved_space.write(
             lambda: self._identity_file.start(
-                config.cluster, config.name, layout(self.config), wall_ms, wait, is_secured=bool(config.keys)
+                config.cluster,
+                config.name,
+                layout(self.config),
+                wall_ms,
+                wait,
+                is_secured=bool(config.keys),
+                is_alone=len(self.config.members) == 1,
             )
         )
         self.topology = topology_of(self.config, document)
