@@ -20,6 +20,8 @@ MAX_VALUE_BYTES = 1 << 20
 """The highest value limit that a keyspace or a node can have."""
 MAX_QUOTA_BYTES = 1 << 50
 ENGINE_HEAD_BYTES = 6
+ALL_PARTITIONS = 1 << 16
+"""The number of partitions that a head can name. A cluster with fewer keeps its receipts in the upper half."""
 AFTER_ALL = b"\xff" * 1025
 """A bound that sorts after every suffix of a user key, because user keys have at most 1024 bytes."""
 AFTER_KEYS = AFTER_ALL[:-1] + b"\0"
@@ -38,9 +40,9 @@ def space_of_key(engine_key: bytes) -> int:
     return int.from_bytes(engine_key[:4], "big")
 
 
-def key_range(space: int) -> tuple[bytes, bytes]:
-    """Return the inclusive start and the exclusive end of all engine keys of the keyspace with the number ``space``."""
-    return pack(">IH", space, 0), pack(">IH", space, 0xFFFF) + AFTER_ALL
+def key_range(space: int, partitions: int = ALL_PARTITIONS) -> tuple[bytes, bytes]:
+    """Return the inclusive start and the exclusive end of the engine keys in a keyspace's first ``partitions``."""
+    return pack(">IH", space, 0), pack(">IH", space, partitions - 1) + AFTER_ALL
 
 
 def space_of(name: str, generation: int = 0) -> int:

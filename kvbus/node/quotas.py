@@ -19,7 +19,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import Unsupported
 from kvbus.node.flow_control.storage_backlog import BACKLOG
 from kvbus.node.keyspace_stats import stored_bytes
-from kvbus.ports.engine import QuotaEngine
+from kvbus.ports.engine import PartitionedEngine, QuotaEngine
 from kvbus.ports.mode import ModeContext
 
 _FEATURE = "quota_bytes"
@@ -73,7 +73,11 @@ class Quotas:
     def __init__(self, context: ModeContext, *, can_report: bool) -> None:
         self._context, self._can_report = context, can_report
         self._engine = cast("QuotaEngine", context.engine) if hasattr(context.engine, "set_quotas") else None
+        if hasattr(context.engine, "set_partitions"):
+            # No delete frees the receipts of repeatable writes, which lie beyond the partitions.
+            cast("PartitionedEngine", context.engine).set_partitions(len(context.topology.owners))
         self._keyspaces: dict[str, Keyspace] = {}
+        self._measured_lsn: int | None = None
         self._reports: dict[NodeIndex, _Report] = {}
         self.check_at = self._report_at = inf
         self.apply_keyspaces()
@@ -96,7 +100,7 @@ class Quotas:
         """Follow a change of the keyspaces or their quotas."""
         keyspaces = {name: each for name, each in self._context.keyspaces.items() if each.quota_bytes}
         if keyspaces != self._keyspaces:
-            self._keyspaces, self.check_at = keyspaces, -inf
+            self._keyspaces, self._measured_lsn, self.check_at = keyspaces, None, -inf
             if self._engine is not None:
                 self._engine.set_quotas({each.space: each.quota_bytes for each in keyspaces.values()})
 
@@ -108,6 +112,11 @@ class Quotas:
     def step(self, now: float, out: Effects) -> dict[str, str]:
         """Measure and report this node's keyspaces. Return the error message for each one that refuses new data."""
         context, keyspaces = self._context, self._keyspaces
+        if context.engine.applied_lsn == self._measured_lsn and not self._reports:
+            # No keyspace is above its quota, and nothing has been written since.
+            self.check_at = now + _MIN_INTERVAL_SECONDS
+            return {}
+        self._measured_lsn = context.engine.applied_lsn
         sizes = stored_bytes(context.engine, keyspaces) if keyspaces and self._engine is not None else {}
         above = {keyspaces[name].space: size for name, size in sizes.items() if size > keyspaces[name].quota_bytes}
         previous = self._reports.get(context.me, _Report({}, inf)).sizes
@@ -122,7 +131,9 @@ class Quotas:
         self.check_at = now + min(seconds, _REPORT_SECONDS if self._reports else _MAX_INTERVAL_SECONDS)
         if not keyspaces:
             self.check_at = inf
-        return {name: message for name, each in keyspaces.items() if (message := self._refusal(each))}
+        reported = {space for each in self._reports.values() for space in each.sizes}
+        candidates = (each for each in keyspaces.values() if each.space in reported)
+        return {each.name: message for each in candidates if (message := self._refusal(each))}
 
     def _report(self, above: dict[int, int], now: float, out: Effects) -> None:
         self._report_at = now + _REPORT_SECONDS if above else inf

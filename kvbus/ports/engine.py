@@ -375,6 +375,23 @@ class MeasuringEngine(Protocol):
 
 
 @runtime_checkable
+class ReclaimingEngine(Protocol):
+    """An extension of :class:`Engine` for the node of a ``LocalStore``, whose runs can be too short for any job."""
+
+    def reclaim_space(self) -> Iterator[None]:
+        """Flush and compact if the garbage and the log exceed the live data. Yield while a job is in flight."""
+        ...
+
+
+class PartitionedEngine(Protocol):
+    """An extension of :class:`MeasuringEngine` in the built-in engines, which omits receipts from the sizes."""
+
+    def set_partitions(self, count: int) -> None:
+        """Count only the keys of the first ``count`` partitions. The node calls this before it sets any quota."""
+        ...
+
+
+@runtime_checkable
 class QuotaEngine(MeasuringEngine, Protocol):
     """An optional extension of :class:`MeasuringEngine`, without which a node does not enforce keyspace quotas.
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic
 
+from kvbus.core.keyspace import ALL_PARTITIONS
 from kvbus.core.types import Lsn
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import Disk
@@ -75,7 +76,7 @@ def open_engine(
 class MemoryEngine(LoggedEngine[CommitLog]):
     """The in-memory implementation of :class:`~kvbus.ports.engine.Engine`. Use :func:`open_engine` to create one."""
 
-    __slots__ = ("_disk", "_memtable", "_options", "_raft_groups", "_recovered_lsn")
+    __slots__ = ("_disk", "_memtable", "_options", "_partitions", "_raft_groups", "_recovered_lsn")
 
     has_slow_range_deletions = True
     """See :meth:`kvbus.ports.engine.Engine.drop_range`."""
@@ -95,7 +96,7 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         self._disk = disk
         self._options = options
         self._raft_groups = raft
-        self._memtable = memtable
+        self._memtable, self._partitions = memtable, ALL_PARTITIONS
         memtable.index_new_keys()
         self._recovered_lsn = recovered_lsn
         self._log = CommitLog(disk, options, tail, clock=clock, on_sync=on_sync)
@@ -233,8 +234,12 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         """Ignore the callback, because this engine's memtable is never full."""
 
     def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
-        """Estimate the size of each keyspace's keys and records."""
-        return self._memtable.keyspace_bytes(spaces)
+        """Return the size of each keyspace's keys and records."""
+        return self._memtable.keyspace_bytes(spaces, self._partitions)
+
+    def set_partitions(self, count: int) -> None:
+        """Count only the keys of this many partitions towards a keyspace's size."""
+        self._partitions = count
 
     def set_quotas(self, quotas: Mapping[int, int]) -> None:
         """Do nothing, because :meth:`keyspace_bytes` counts no garbage."""

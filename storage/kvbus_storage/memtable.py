@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice, repeat, starmap
 from operator import countOf
 
+from kvbus.core.keyspace import ALL_PARTITIONS
 from kvbus_storage.sorted_keys import SortedKeys
 from kvbus_storage.tombstone import TOMBSTONE
 
 _HOT_DIVISOR = 16
-_SAMPLED_KEYS = 128
+_UPPER_HALF = b"\x80"
+"""The byte after a key's keyspace with which the upper half of the partitions begins."""
 _ENTRY_BYTES = 144
 """Python's overhead per entry, which consists of two bytes object headers and a dict slot."""
 
@@ -39,7 +41,7 @@ class Memtable:
     keys that a write, a deletion or a rollback is about to change.
     """
 
-    __slots__ = ("_data_bytes", "_overwrites", "_records", "_sorted", "before_change", "get", "tombstones")
+    __slots__ = ("_data_bytes", "_overwrites", "_records", "_sizes", "_sorted", "before_change", "get", "tombstones")
 
     get: Callable[[bytes], bytes | None]
 
@@ -50,6 +52,10 @@ class Memtable:
         self.tombstones = countOf(self._records.values(), TOMBSTONE)
         self._sorted = SortedKeys()
         self._data_bytes = sum(map(len, self._records)) + sum(map(len, self._records.values()))
+        # ``_data_bytes`` by keyspace and half of the partitions. The methods for caches and for retired memtables do
+        # not update it.
+        self._sizes: defaultdict[tuple[bytes, bool], int] = defaultdict(int)
+        self._divide_change(self._records, repeat(None), self._data_bytes)
         self._overwrites = 0
         self.before_change: list[Callable[[Sequence[bytes]], None]] = []
 
@@ -124,10 +130,12 @@ class Memtable:
             old = self.get(key)
             self._records[key] = record
             if old is None:
-                self._data_bytes += len(key) + len(record)
+                added_bytes = len(key) + len(record)
             else:
-                self._data_bytes += len(record) - len(old)
+                added_bytes = len(record) - len(old)
                 self._overwrites += 1
+            self._data_bytes += added_bytes
+            self._sizes[key[:4], key[4:5] >= _UPPER_HALF] += added_bytes
             return Undo(self, keys, (old,))
         if previous is None:
             previous = self.multi_get(keys)
@@ -138,15 +146,28 @@ class Memtable:
             last = dict(zip(keys, records, strict=True))
             first = dict(zip(keys, previous, strict=True))
             keys, records, previous = list(last), list(last.values()), list(first.values())
-        self._data_bytes += sum(map(len, records))
+        added_bytes = sum(map(len, records))
         if new_keys == len(keys):
-            self._data_bytes += sum(map(len, keys))
+            added_bytes += sum(map(len, keys))
         else:
             self._overwrites += len(keys) - new_keys
-            self._data_bytes -= sum(map(len, filter(None, previous)))
+            added_bytes -= sum(map(len, filter(None, previous)))
             if new_keys:
-                self._data_bytes += sum([len(key) for key, old in zip(keys, previous, strict=True) if old is None])
+                added_bytes += sum([len(key) for key, old in zip(keys, previous, strict=True) if old is None])
+        self._data_bytes += added_bytes
+        self._divide_change(keys, previous, added_bytes)
         return Undo(self, keys, previous)
+
+    def _divide_change(self, keys: Collection[bytes], previous: Iterable[bytes | None], added_bytes: int) -> None:
+        """Attribute ``added_bytes`` to the keyspaces of the distinct ``keys``, whose entries were ``previous``."""
+        if keys and max(keys) < (space := min(keys)[:4]) + _UPPER_HALF:
+            self._sizes[space, False] += added_bytes
+            return
+        sizes = self._sizes
+        for key, old, new in zip(keys, previous, map(self.get, keys), strict=False):
+            sizes[key[:4], key[4:5] >= _UPPER_HALF] += (0 if new is None else len(key) + len(new)) - (
+                0 if old is None else len(key) + len(old)
+            )
 
     def _notify_before_change(self, keys: Sequence[bytes]) -> None:
         for callback in self.before_change:
@@ -159,7 +180,9 @@ class Memtable:
         if self._sorted:
             self.index_new_keys()
         previous = {key: self._records.pop(key) for key in dict.fromkeys(keys) if key in self._records}
-        self._data_bytes -= sum(map(len, previous)) + sum(map(len, previous.values()))
+        freed_bytes = sum(map(len, previous)) + sum(map(len, previous.values()))
+        self._data_bytes -= freed_bytes
+        self._divide_change(previous, previous.values(), -freed_bytes)
         if self._sorted:
             self._sorted.remove(previous)
         return Undo(self, list(previous), list(previous.values()))
@@ -175,7 +198,7 @@ class Memtable:
         other._records = dict(self._records)
         other.get = other._records.get
         other.tombstones, other._data_bytes = self.tombstones, self._data_bytes
-        other._sorted = self._sorted.copy()
+        other._sorted, other._sizes = self._sorted.copy(), self._sizes.copy()
         return other
 
     def without(self, start: bytes, end: bytes) -> Memtable:
@@ -187,6 +210,7 @@ class Memtable:
     def roll_back(self, undo: Undo) -> None:
         """Roll back the newest batch."""
         self._notify_before_change(undo.keys)
+        undone, bytes_before = self.multi_get(undo.keys), self._data_bytes
         for key, old in zip(undo.keys, undo.previous, strict=True):
             record = self._records.pop(key, None)
             if record is not None:
@@ -194,6 +218,7 @@ class Memtable:
             if old is not None:
                 self._records[key] = old
                 self._data_bytes += len(key) + len(old)
+        self._divide_change(undo.keys, undone, self._data_bytes - bytes_before)
         # Discard the scan index. It finds new keys by their position in the dict, and the rollback has changed the
         # dict's keys or their order.
         if self._sorted:
@@ -265,15 +290,11 @@ class Memtable:
         for keys in self._sorted.chunks(start, end, reverse=reverse):
             yield keys, list(map(self._records.__getitem__, keys))
 
-    def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
-        """Estimate each keyspace's part of :attr:`data_bytes` from a sample of its entries."""
-        self.index_new_keys()
-        sizes = {
-            space: count * sum(len(key) + len(self._records[key]) for key in keys) // len(keys)
-            for space, count, keys in self._sorted.samples(_SAMPLED_KEYS)
-        }
-        total = max(sum(sizes.values()), 1)
-        return [self._data_bytes * sizes.get(space, 0) // total for space in spaces]
+    def keyspace_bytes(self, spaces: Sequence[int], partitions: int) -> list[int]:
+        """Return each keyspace's part of :attr:`data_bytes`, without the receipts of a cluster of ``partitions``."""
+        get, has_upper_half = self._sizes.get, partitions > ALL_PARTITIONS // 2
+        heads = [space.to_bytes(4) for space in spaces]
+        return [get((head, False), 0) + (get((head, True), 0) if has_upper_half else 0) for head in heads]
 
     def has_tombstone_in(self, first: bytes, last: bytes) -> bool:
         """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""

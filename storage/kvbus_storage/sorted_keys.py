@@ -5,11 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import accumulate, chain, filterfalse, groupby
+from itertools import chain, filterfalse, groupby
 
 _PREFIX_BYTES = 6
 """The length of the prefix by which keys are grouped. The prefix identifies a key's keyspace and partition."""
-_SPACE_BYTES = 4
 _PAGE_KEYS = 1024
 """A page that has more keys than this is split."""
 _MAX_UNSORTED_KEYS = 8192
@@ -133,22 +132,6 @@ class SortedKeys:
             assert run is not None, "the keys are in the set"
             run.remove(removed)
             self.size -= len(removed)
-
-    def samples(self, limit: int) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield each keyspace's number, its number of keys, and up to ``limit`` evenly spaced keys."""
-        by_space: defaultdict[bytes, list[list[bytes]]] = defaultdict(list)
-        for prefix, keys in self._new.items():
-            by_space[prefix[:_SPACE_BYTES]].append(keys)
-        for prefix, run in self._runs.items():
-            by_space[prefix[:_SPACE_BYTES]] += run.pages
-        for space, pages in by_space.items():
-            ends = list(accumulate(map(len, pages)))
-            sample: list[bytes] = []
-            for position in range(0, ends[-1], ends[-1] // limit + 1):
-                at = bisect_right(ends, position)
-                sample.append(pages[at][position - ends[at]])
-            if sample:
-                yield int.from_bytes(space), ends[-1], sample
 
     def _prefixes(self, start: bytes, end: bytes) -> list[bytes]:
         first, last = start[:_PREFIX_BYTES], end[:_PREFIX_BYTES]

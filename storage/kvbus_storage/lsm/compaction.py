@@ -9,9 +9,11 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
+from kvbus_storage.lsm.older_keys import OlderKeys
 from kvbus_storage.merge import Chunk, merge
 from kvbus_storage.table.format import Index, table_name
 from kvbus_storage.table.output import OutputPlan, write_tables
@@ -42,7 +44,7 @@ class CompactionTask:
 
     ``runs`` lists the input runs, newest first, each with its tables in key order. ``drops_tombstones`` is true if no
     older table can contain any of the input keys, so that tombstones can be dropped. ``newer_runs`` are not
-    rewritten, but the output omits the keys that they contain.
+    rewritten, but the output omits the keys that they contain. It also omits the tombstones that ``older_keys`` lacks.
     """
 
     disk: Disk
@@ -50,6 +52,7 @@ class CompactionTask:
     drops_tombstones: bool
     output: OutputPlan
     newer_runs: Sequence[Sequence[InputTable]] = ()
+    older_keys: OlderKeys | None = None
 
 
 def compact(task: CompactionTask) -> list[TableMeta]:
@@ -64,6 +67,8 @@ def compact(task: CompactionTask) -> list[TableMeta]:
         chunks = _without_keys_of(task, run, chunks)
     if task.drops_tombstones:
         chunks = map(_without_tombstones, chunks)
+    elif task.older_keys is not None:
+        chunks = map(partial(_without_tombstones, is_obsolete=task.older_keys.lacks), chunks)
     return write_tables(task.disk, chunks, task.output)
 
 
@@ -125,9 +130,10 @@ def _without_deleted_ranges(chunk: Chunk, deleted_ranges: tuple[tuple[bytes, byt
     return keys, records
 
 
-def _without_tombstones(chunk: Chunk) -> Chunk:
+def _without_tombstones(chunk: Chunk, is_obsolete: Callable[[bytes], bool] = lambda key: True) -> Chunk:
     keys, records = chunk
     if TOMBSTONE not in records:
         return chunk
-    live = [(key, record) for key, record in zip(keys, records, strict=True) if record is not TOMBSTONE]
+    entries = zip(keys, records, strict=True)
+    live = [(key, record) for key, record in entries if not (record is TOMBSTONE and is_obsolete(key))]
     return [key for key, _ in live], [record for _, record in live]

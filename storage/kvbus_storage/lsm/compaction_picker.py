@@ -19,6 +19,7 @@ from itertools import groupby
 from math import inf
 
 from kvbus_storage.lsm.levels import LEVELS, Levels, Run
+from kvbus_storage.lsm.older_keys import OlderKeys
 from kvbus_storage.lsm.shape.guards import tiered_intervals
 from kvbus_storage.lsm.shape.tiers import ROOM_FACTOR, Interval, Merge, Tiers, backlog_of
 from kvbus_storage.options import EngineOptions
@@ -56,7 +57,8 @@ class Compaction:
     any input key. ``is_trivial_move`` is true if the only input table changes level without
     being rewritten. ``tombstones`` is the number of tombstones in the inputs from the levels above ``output_level``.
     ``newer_runs`` are not rewritten, but the output omits the keys that they contain. ``run`` is the number of the
-    output's run in level 0. ``is_tiered`` is true for the merges of a tiered interval.
+    output's run in level 0. ``is_tiered`` is true for the merges of a tiered interval. The output also omits
+    the tombstones that ``older_keys`` lacks.
     """
 
     runs: list[list[Table]]
@@ -67,6 +69,7 @@ class Compaction:
     tombstones: int = 0
     newer_runs: Sequence[Sequence[Table]] = ()
     is_tiered: bool = False
+    older_keys: OlderKeys | None = None
 
     @property
     def tables(self) -> list[Table]:

@@ -335,9 +335,14 @@ class LsmEngine(LoggedEngine[CommitLog]):
 
     def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
         """Estimate each keyspace's size in the tables and the memtables."""
-        in_tables = map(self._catalog.levels.keyspace_bytes, spaces)
-        in_memtables = [memtable.keyspace_bytes(spaces) for memtable in self._memtables.newest_first()]
+        partitions = self._maintenance.quota_reclaimer.partitions
+        in_tables = [self._catalog.levels.keyspace_bytes(space, partitions) for space in spaces]
+        in_memtables = [memtable.keyspace_bytes(spaces, partitions) for memtable in self._memtables.newest_first()]
         return [sum(sizes) for sizes in zip(in_tables, *in_memtables, strict=True)]
+
+    def set_partitions(self, count: int) -> None:
+        """Count only the keys of this many partitions towards a keyspace's size."""
+        self._maintenance.quota_reclaimer.partitions = count
 
     def set_quotas(self, quotas: Mapping[int, int]) -> None:
         """Reclaim the garbage of the keyspaces that approach these sizes."""

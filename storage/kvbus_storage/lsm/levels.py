@@ -91,6 +91,9 @@ class Levels:
     runs: tuple[Run, ...] = ()
     guards: tuple[bytes, ...] = ()
     _interval_runs: dict[int, list[Run]] = field(default_factory=dict[int, list[Run]], compare=False, repr=False)
+    _keyspace_bytes: dict[tuple[int, int], int] = field(
+        default_factory=dict[tuple[int, int], int], compare=False, repr=False
+    )
 
     def tables(self) -> Iterator[Table]:
         for run in self.runs:
@@ -112,10 +115,14 @@ class Levels:
             sizes[run.level] += run.size_bytes
         return sizes
 
-    def keyspace_bytes(self, space: int) -> int:
-        """Estimate a keyspace's part of the files, including the deleted data that compaction has yet to remove."""
-        start, end = key_range(space)
-        return sum(table.approximate_bytes(start, end) for run in self.runs for table in run.overlapping(start, end))
+    def keyspace_bytes(self, space: int, partitions: int) -> int:
+        """Estimate the size of a keyspace's ``partitions``, including the deleted data that is still in the files."""
+        if (size_bytes := self._keyspace_bytes.get((space, partitions))) is None:
+            start, end = key_range(space, partitions)
+            tables = [table for run in self.runs for table in run.overlapping(start, end)]
+            size_bytes = sum(table.approximate_bytes(start, end) for table in tables)
+            self._keyspace_bytes[space, partitions] = size_bytes
+        return size_bytes
 
     def level(self, level: int) -> list[Run]:
         """Return the runs of a level, newest first. Only level 0 can have more than one."""

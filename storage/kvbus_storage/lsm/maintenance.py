@@ -312,6 +312,7 @@ class Maintenance:
             disk=self._disk,
             runs=_inputs(compaction.runs),
             newer_runs=_inputs(compaction.newer_runs),
+            older_keys=compaction.older_keys,
             drops_tombstones=compaction.drops_tombstones,
             output=self._output(max(lsns), level=compaction.output_level),
         )

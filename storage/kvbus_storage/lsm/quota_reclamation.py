@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
-from kvbus.core.keyspace import key_range
+from kvbus.core.keyspace import ALL_PARTITIONS, key_range
 from kvbus_storage.lsm.compaction_picker import Compaction
 from kvbus_storage.lsm.garbage_samples import GarbageSamples
 from kvbus_storage.lsm.levels import Levels
@@ -30,10 +30,14 @@ class _Usage(NamedTuple):
 
 
 class QuotaReclaimer:
-    """Chooses the flushes and the rewrites that free the garbage of keyspaces with quotas."""
+    """Chooses the flushes and the rewrites that free the garbage of keyspaces with quotas.
+
+    Attributes:
+        partitions: The number of partitions whose keys count towards a keyspace's size.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+        self._clock, self.partitions = clock, ALL_PARTITIONS
         self._quotas: Mapping[int, int] = {}
         self._reclaimers: dict[int, Reclaimer] = {}
         self._flushed_at = -inf
@@ -41,7 +45,7 @@ class QuotaReclaimer:
     def set_quotas(self, quotas: Mapping[int, int]) -> None:
         """Replace the quotas, which are given in bytes by keyspace number."""
         self._quotas = quotas
-        self._reclaimers = {space: Reclaimer(GarbageSamples(key_range(space))) for space in quotas}
+        self._reclaimers = {space: Reclaimer(GarbageSamples(key_range(space, self.partitions))) for space in quotas}
 
     def record_flush(self) -> None:
         """Examine the tables again, because the flushed entries may hide their records."""
@@ -53,8 +57,7 @@ class QuotaReclaimer:
         """Return whether the memtable should be flushed now, because a rewrite sees only the garbage below tables."""
         is_due = self._clock() >= self._flushed_at + _FLUSH_SECONDS
         return not memtables.frozen and any(
-            (each.share >= _NEAR_SHARE and each.unflushed_share >= _FLUSH_SHARE)
-            or (each.share > 1 and each.unflushed_share and is_due)
+            each.unflushed_share >= _FLUSH_SHARE or (each.share > 1 and each.unflushed_share and is_due)
             for each in self._usages(levels, memtables)
         )
 
@@ -63,7 +66,7 @@ class QuotaReclaimer:
     ) -> Compaction | None:
         """Return a rewrite, if one is found. With ``is_urgent``, only the keyspaces above their quotas count."""
         for share, _, space in sorted(self._usages(levels, memtables), reverse=True):
-            if share < (1 if is_urgent else _NEAR_SHARE):
+            if is_urgent and share < 1:
                 break
             min_share = min_garbage_share((1 - share) / (1 - _NEAR_SHARE))
             if rewrite := self._reclaimers[space].pick(levels, excluded, max_bytes, min_share):
@@ -71,8 +74,10 @@ class QuotaReclaimer:
         return None
 
     def _usages(self, levels: Levels, memtables: Memtables) -> list[_Usage]:
-        unflushed = memtables.active.keyspace_bytes(list(self._quotas)) if self._quotas else []
+        """Return the usages of the keyspaces that are near their quotas or above them."""
+        unflushed = memtables.active.keyspace_bytes(list(self._quotas), self.partitions)
         return [
-            _Usage((levels.keyspace_bytes(space) + size_bytes) / quota_bytes, size_bytes / quota_bytes, space)
+            _Usage(share, size_bytes / quota_bytes, space)
             for (space, quota_bytes), size_bytes in zip(self._quotas.items(), unflushed, strict=True)
+            if (share := (levels.keyspace_bytes(space, self.partitions) + size_bytes) / quota_bytes) >= _NEAR_SHARE
         ]

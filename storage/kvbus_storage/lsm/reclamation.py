@@ -101,13 +101,14 @@ class Reclaimer:
             if not (size_bytes := self._samples.size_bytes(table)):
                 continue
             newer = _overlapping(levels.runs[:at], table, excluded)
-            if not (_may_have_shrunk(table, newer) if self._only_shrinkage else newer or table.deleted_ranges):
+            older = self._samples.older_keys(table, levels.runs[at + 1 :])
+            if not (_may_have_shrunk(table, newer) if self._only_shrinkage else newer or table.deleted_ranges or older):
                 continue
             needed_share = min_share * (1 + _bytes_above(table, newer) / size_bytes if self._only_shrinkage else 1)
             if needed_share > 1:
                 continue
             try:
-                garbage_share = self._samples.garbage_share(table, newer)
+                garbage_share = self._samples.garbage_share(table, newer, older)
             except CorruptionError:
                 # The rewrite reads the same block, and reports the corrupt table.
                 garbage_share = needed_share
@@ -124,6 +125,7 @@ class Reclaimer:
                     drops_tombstones=not _overlapping(levels.runs[at + 1 :], table, ()),
                     is_trivial_move=False,
                     newer_runs=[run.tables for run in newer],
+                    older_keys=older,
                 )
         return None
 

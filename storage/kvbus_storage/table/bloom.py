@@ -7,7 +7,7 @@ Source: FORMATS.md, "Table"; Bloom, "Space/time trade-offs in hash coding with a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 
 from mmh3 import hash128
@@ -56,6 +56,9 @@ class Filter:
         if len(data) <= PROBES_BYTES or not 0 < probes <= _MAX_PROBES:
             raise ValueError(f"is not a valid filter: {len(data)} bytes, {probes} probes")
         return cls(Bloom.load_bytes(data, int))
+
+    def __reduce__(self) -> tuple[Callable[[bytes], Filter], tuple[bytes]]:
+        return Filter.decode, (self.encode(),)
 
     def encode(self) -> bytes:
         return self.bloom.save_bytes()

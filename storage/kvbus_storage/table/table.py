@@ -83,6 +83,7 @@ class Table:
         "deaths",
         "deleted_ranges",
         "file",
+        "filter",
         "first_key",
         "last_key",
         "memory_bytes",
@@ -105,6 +106,7 @@ class Table:
         self.first_key = meta.first_key
         self.last_key = meta.last_key
         self.deleted_ranges: tuple[tuple[bytes, bytes], ...] = ()
+        self.filter = bloom
         self.bloom: Container[int] = bloom.bloom
         self.memory_bytes = bloom.size_bytes + _SEPARATOR_BYTES * blocks + (len(directory.data) if directory else 0)
         self._directory, self._has_corrupt_times = directory, False

@@ -215,6 +215,17 @@ def test_keyspace_that_is_dropped_and_added_again_starts_below_its_quota():
     assert accepts(world, "n2")
 
 
+def test_idle_node_does_not_measure_its_keyspaces(monkeypatch):
+    world, calls = cluster("cp", nodes=1), []
+    measure = LsmEngine.keyspace_bytes
+    monkeypatch.setattr(LsmEngine, "keyspace_bytes", lambda *arguments: calls.append(1) or measure(*arguments))
+    world.timeline.run(30)
+    assert calls == []
+    world.client(keyspace="logs").put(b"order", b"beer")
+    world.timeline.run(2)
+    assert calls
+
+
 def test_quota_needs_the_feature_on_all_members(monkeypatch):
     run_old_version(monkeypatch, "n3")
     reply = ask(cluster("ap", quota_bytes=0), "n1", "admin.keyspace", name="logs", quota_bytes=1)
