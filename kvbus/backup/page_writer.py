@@ -22,6 +22,7 @@ from kvbus.errors import (
     Conflict,
     NoQuorum,
     Overloaded,
+    QuotaExceeded,
     TooLarge,
     TooManySiblings,
     Unauthorized,
@@ -72,6 +73,7 @@ class PageWriter:
     ``from_typed`` means that the pages hold encoded values, and ``into_typed`` that ``keyspace`` is typed.
     ``is_repeat`` means that an earlier run may have written only some of a key's siblings.
     ``clock`` returns the Unix time in milliseconds against which expiry times are compared.
+    ``make_room`` is called when the keyspace's quota has refused a write.
 
     Attributes:
         rejected: The error of each key that exceeds a limit of the cluster, which a merge of AP writes can cause.
@@ -88,10 +90,11 @@ class PageWriter:
         from_typed: bool = False,
         into_typed: bool = False,
         clock: Callable[[], int] = local_ms,
+        make_room: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
         self._from_typed, self._into_typed, self._clock = from_typed, into_typed, clock
         self._client, self._keyspace, self._prefix, self._if_absent = client, keyspace, prefix, if_absent
-        self._is_repeat = is_repeat
+        self._is_repeat, self._make_room = is_repeat, make_room
         self.counts = Counts()
         self.rejected: dict[bytes, ClientError] = {}
 
@@ -165,7 +168,7 @@ class PageWriter:
         def reject(index: int, error: ClientError) -> None:
             self.rejected[rows[index].key] = error
 
-        return await with_retries([partial(write, row) for row in rows], reject)
+        return await with_retries([partial(write, row) for row in rows], reject, self._make_room)
 
     def _create(self, row: _Row, read: GetReply) -> Awaitable[PutReply]:
         if read.rev is None:
@@ -197,12 +200,15 @@ def _missing_siblings(rows: Sequence[_Row], siblings: Sequence[_Row], reads: Seq
 
 
 async def with_retries(
-    operations: Sequence[Callable[[], Awaitable[Reply]]], on_limit: Callable[[int, ClientError], None] | None = None
+    operations: Sequence[Callable[[], Awaitable[Reply]]],
+    on_limit: Callable[[int, ClientError], None] | None = None,
+    make_room: Callable[[], Awaitable[object]] | None = None,
 ) -> list[Reply | None]:
     """Run idempotent operations together, and return their replies. The reply to a ``cas`` with a conflict is None.
 
     A degraded reply counts as a failure, because a restore must reach the keyspace's quorum.
     ``on_limit`` receives the index and the error of each operation that exceeds a limit, whose reply is then None.
+    ``make_room`` is called before a retry if a quota has refused an operation.
 
     Raises:
         ClientError: An operation failed permanently, or still failed after all retries.
@@ -234,5 +240,7 @@ async def with_retries(
         seconds = next(overload_pauses if is_overloaded else backoffs, None)
         if permanent is not None or seconds is None:
             raise permanent or next(iter(failed.values()))
+        if make_room is not None and any(isinstance(error, QuotaExceeded) for error in failed.values()):
+            await make_room()
         await asyncio.sleep(seconds)
         remaining = failed

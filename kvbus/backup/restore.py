@@ -68,7 +68,8 @@ class Restore:
         warn: Receives each warning for the user.
         track_progress: Receives the name of a phase and its unit, and yields a ``progress(done, total)`` callback.
         confirm_deletions: If it is set, the restore also deletes the selected keys that the backup lacks, after all
-            writes. The function receives their number in each keyspace before anything changes, and may raise an error.
+            writes or as soon as a quota refuses one. The function receives their number in each keyspace before
+            anything changes, and may raise an error.
     """
 
     repository: Repository
@@ -299,6 +300,14 @@ class Restore:
             if all(each.prefix.startswith(self.prefix) for each in markers.get(target.name, ()))
         ]
         pages, marker = self._pages(), self._marker
+        deleting, has_room = asyncio.Lock(), set[str]()
+
+        async def make_room(name: str) -> None:
+            async with deleting:
+                if extra_keys is not None and name not in has_room:
+                    has_room.add(name)
+                    writers[name].counts.deleted = await extra_keys.delete(client, name)
+
         writers = {
             each.name: PageWriter(
                 client,
@@ -309,11 +318,13 @@ class Restore:
                 from_typed=each.backup.typed,
                 into_typed=_is_typed(each, survey),
                 clock=self.clock,
+                make_room=partial(make_room, each.name),
             )
             for each in self.targets
         }
         unmarked = [name for name in names if not (marker.is_merge and markers.get(name))]
-        await with_retries([partial(client.put, MARKER_KEY, marker.encode(), keyspace=name) for name in unmarked])
+        encoded = marker.encode(is_exact=extra_keys is not None)
+        await with_retries([partial(client.put, MARKER_KEY, encoded, keyspace=name) for name in unmarked])
         with self.track_progress(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
 
             async def work(queue: Iterator[tuple[int, Target, list[StoredPage]]]) -> None:
@@ -333,7 +344,7 @@ class Restore:
                     worker.cancel()
         if extra_keys is not None:
             for name, writer in writers.items():
-                writer.counts.deleted = await extra_keys.delete(client, name)
+                writer.counts.deleted += await extra_keys.delete(client, name)
         self._report_rejected(writers)
         await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in names])
         return {name: writer.counts for name, writer in writers.items()}

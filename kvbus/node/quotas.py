@@ -10,6 +10,7 @@ from math import inf
 from struct import Struct
 from typing import NamedTuple, cast
 
+from kvbus.core.backup.marker import is_exact_marker
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
@@ -45,14 +46,19 @@ def is_quota_report(frame: bytes) -> bool:
 
 
 def new_data_positions(columns: RequestColumns) -> list[int]:
-    """Return the positions of the operations that store a value, which are those that a full disk refuses too."""
+    """Return the positions of the operations that store a value, which are those that a full disk refuses too.
+
+    The marker of ``restore --exact`` is exempt, because that restore can bring a keyspace below its quota.
+    """
     return [
         at
         for at, call in enumerate(columns.calls)
         if (
             any(write.value is not None for write in call.transaction.writes.values())
             if isinstance(call, TransactionCall)
-            else columns.values and columns.values[at] is not None
+            else columns.values
+            and columns.values[at] is not None
+            and not is_exact_marker(columns.keys[at], columns.values[at])
         )
     ]
 

@@ -9,6 +9,11 @@ from typing import NamedTuple
 MARKER_KEY = b"\0kvbus-restore"
 
 
+def is_exact_marker(key: bytes, value: object) -> bool:
+    """Return whether a write stores the marker of ``restore --exact``, which precedes its deletes."""
+    return key == MARKER_KEY and isinstance(value, bytes) and value.endswith(b'"exact": true}')
+
+
 class Marker(NamedTuple):
     """The value of the marker key.
 
@@ -24,10 +29,11 @@ class Marker(NamedTuple):
     prefix: bytes
     is_merge: bool = False
 
-    def encode(self) -> bytes:
-        """Return the value to store."""
+    def encode(self, *, is_exact: bool = False) -> bytes:
+        """Return the value to store. ``is_exact`` means that the restore has ``--exact``."""
         fields = {"backup": self.backup, "keyspaces": self.keyspaces, "prefix": self.prefix.hex()}
-        return json.dumps({**fields, "merge": True} if self.is_merge else fields).encode()
+        flags = {name: True for name, is_set in (("merge", self.is_merge), ("exact", is_exact)) if is_set}
+        return json.dumps(fields | flags).encode()
 
     @classmethod
     def decode(cls, value: bytes) -> Marker | None:

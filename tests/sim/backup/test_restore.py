@@ -1,65 +1,26 @@
 """Whole restores into simulated clusters: their effect on applications, and keys that merged beyond a limit."""
 
-import asyncio
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import reduce
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
-from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.restore import Restore
-from kvbus.backup.survey import survey_members
-from kvbus.backup.targets import select_targets
 from kvbus.client.naming import RESULT_PREFIX
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import ConfigError, NoQuorum, TooLarge, TooManySiblings, Unauthorized
-from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.siblings import merge
-from tests.sim.backups import back_up, fill, perform
-from tests.sim.redis_gateway import AwaitableClient
+from tests.sim.backups import back_up, fill
+from tests.sim.saved_keyspace import SavedKeyspace
 from tests.sim.switches import VALUES, cluster, switch
 from tests.sim.watchers import read, start
 from tests.sim.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica
 
 MIB = 1 << 20
-
-
-class SavedKeyspace:
-    """A backup of the keyspace ``default``, which can be restored with ``--overwrite`` or ``--if-absent``."""
-
-    def __init__(self, world):
-        self._world, driver = world, SimulatedDriver(world, Random(1))
-        backup = Backup(BackupOptions(run_id=b"saved"), lambda done, total: None)
-        self._manifest = backup.manifest(perform(world, backup.run(), driver), "sim", 0)
-        entry = self._manifest.keyspaces["default"]
-        self._pages = dict(zip(entry.objects, driver.pages(entry), strict=True))
-        self.client, self.warnings = AwaitableClient(world.client()), []
-
-    def restore(self, into=None, *, if_absent=False, prefix=b"", confirm_deletions=None):
-        async def run(procedure):
-            return perform(self._world, procedure)
-
-        restore = Restore(
-            repository=SimpleNamespace(read_page=self._pages.get, cancel=lambda: None),
-            manifest=self._manifest,
-            targets=select_targets(self._manifest, ["default"], into),
-            prefix=prefix,
-            overwrite=not if_absent,
-            if_absent=if_absent,
-            clock=self._world.processes["n1"].clock.wall_ms,
-            open_client=lambda client_class: nullcontext(self.client),
-            warn=self.warnings.append,
-            track_progress=lambda *names: nullcontext(lambda done, total: None),
-            confirm_deletions=confirm_deletions,
-        )
-        asyncio.run(restore.run(SimpleNamespace(run=run), perform(self._world, survey_members()), 10_240))
 
 
 def interrupt():
