@@ -177,6 +177,7 @@ async def _restore(
                     manifest, name = resumed, resumed.name
             targets = select_targets(manifest, selection.keyspaces, selection.into)
             prefix = await _stored_prefix(connection, repository, survey, targets, selection.prefixes)
+            confirm = partial(_confirm, manifest, str(connection.hello["cluster"]), survey, selection.is_confirmed)
             operation = Restore(
                 repository=repository,
                 manifest=manifest,
@@ -188,7 +189,7 @@ async def _restore(
                 open_client=partial(open_client, connection),
                 warn=print_stderr,
                 track_progress=waiting,
-                confirm_deletions=partial(_confirm, manifest, selection.is_confirmed) if selection.exact else None,
+                confirm_deletions=confirm if selection.exact else None,
             )
             limits = cast("Mapping[str, int]", connection.hello["limits"])
             return manifest, await operation.run(driver, survey, limits["value_bytes"])
@@ -228,9 +229,11 @@ async def _stored_prefix(
     return plain
 
 
-def _confirm(manifest: Manifest, is_confirmed: bool, deletions: Mapping[str, int]) -> None:
-    """Print how many keys ``--exact`` will delete in each keyspace, and ask for confirmation on a terminal."""
+def _confirm(manifest: Manifest, target: str, survey: Survey, is_confirmed: bool, deletions: Mapping[str, int]) -> None:
+    """Print how many keys ``--exact`` will delete in the cluster ``target``, and ask on a terminal."""
     print_stderr(f"backup {manifest.name} of cluster {manifest.cluster}, {_summary(manifest)}")
+    is_own = any(node_id in survey.node_ids for node_id in manifest.node_ids)
+    print_stderr(f"the target is cluster {target}{'' if is_own else ', and the backup was taken from another cluster'}")
     for keyspace, count in deletions.items():
         print_stderr(f"{keyspace}: {count:,} key{'s' * (count != 1)} that the backup lacks will be deleted")
     if is_confirmed or not (sys.stdin and sys.stdin.isatty()):

@@ -99,6 +99,8 @@ def test_restore_keeps_siblings_and_expiry_and_rejects_old_revisions(single, tmp
     # The keyspace default of the new cluster exists already, and its log starts again.
     with local_cluster(tmp_path / "new", nodes=1, mode="cp", settings=partitions(8)) as target:
         assert "has mode cp" in kvbus(target, "restore", tmp_path, code=1)
+        exact = "restore", str(tmp_path), "--ks", "bank", "--into", "other", "--exact", "--dir", str(target.folder)
+        assert "the backup was taken from another cluster" in run_kvbus(*exact).stderr
         assert "1 keys restored" in kvbus(
             target, "restore", tmp_path, "--ks", "bank", "--into", "default", "--prefix", "a/"
         )
@@ -148,6 +150,7 @@ def test_exact_restore_with_parts_undoes_the_changes_of_one_tenant(single, tmp_p
             for tenant, restored in ((42, 3), (44, 0)):
                 done = run_kvbus(*map(str, restore), f"[{tenant}]", "--dir", str(single.folder))
                 assert "bank: 1 key that the backup lacks will be deleted" in done.stderr
+                assert f"the target is cluster {client.hello()['cluster']}\n" in done.stderr
                 counts = {"restored": restored, "expired": 0, "present": 0, "deleted": 1}
                 assert json.loads(done.stdout)["keyspaces"] == {"bank": counts}
             # Wait for a renewal, which has to cope with the raised revisions.
