@@ -57,12 +57,6 @@ def check_targets(targets: Sequence[Target], survey: Survey) -> None:
         raise NoQuorum(f"no member is ready{survey.missing_replies_text()}; try again")
     for name, source, backup in targets:
         existing = survey.keyspaces.get(name)
-        if existing is not None and existing["mode"] != backup.mode:
-            raise BadRequest(
-                f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
-                f"restore it with --ks {source} --into NAME, create the cluster with that mode, or first run: "
-                f"kvbus keyspace set {name} --mode {backup.mode}"
-            )
         if existing is not None and backup.typed and not existing.get("typed"):
             raise BadRequest(
                 f"keyspace {name} is not typed, but {source} in the backup is; restore it with --ks {source} "
@@ -74,6 +68,13 @@ def check_targets(targets: Sequence[Target], survey: Survey) -> None:
                 f"keyspace {name} has placement {placement}, but {source} in the backup has placement "
                 f"{backup.placement}, which its transactions and ordered scans need; restore it with --ks {source} "
                 "--into NAME, or create the cluster with that placement"
+            )
+        # This check follows those of the permanent settings, because a switch of modes would not change them.
+        if existing is not None and existing["mode"] != backup.mode:
+            raise BadRequest(
+                f"keyspace {name} has mode {existing['mode']}, but {source} in the backup has mode {backup.mode}; "
+                f"restore it with --ks {source} --into NAME, create the cluster with that mode, or first run: "
+                f"kvbus keyspace set {name} --mode {backup.mode}"
             )
         if survey.errors and _uses_rev_base(backup.mode, survey):
             raise NoQuorum(

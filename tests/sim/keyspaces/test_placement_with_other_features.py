@@ -1,5 +1,7 @@
 """Placements, ordered scans and transactions together with backups, relayed watches and background fsyncs."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvbus import BadRequest, TxnConflict
@@ -65,6 +67,9 @@ def test_a_restore_keeps_the_placement_and_gets_no_receipts(world):
     for name, source in (("keys", "default"), ("default", "one")):
         with pytest.raises(BadRequest, match=f"keyspace {name} has placement"):
             check_targets([Target(name, source, backups[source])], found)
+    # A switch of modes would not help, so the error must not advise one.
+    with pytest.raises(BadRequest, match="keyspace keys has placement"):
+        check_targets([Target("keys", "default", replace(backups["default"], mode="ap"))], found)
     check_targets([Target("one", "default", backups["default"]), Target("default", "keys", backups["keys"])], found)
     targets = [Target("copy", "default", backups["default"])]
     assert perform(world, prepare_targets(targets, found, NOW_MS, NOW_MS)).keyspaces["copy"]["placement"] == "tags"
