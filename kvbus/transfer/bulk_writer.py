@@ -42,7 +42,8 @@ class Tally:
     ``problems`` holds the error messages in file order. All valid records before line ``stored_before`` are stored.
     ``stopped`` is the reason why the rest of the file was not read. ``skipped`` describes the keys of a Redis
     database that cannot be copied. ``repeated`` counts the loaded records that have replaced an earlier record of the
-    file, and ``first_repeat`` is the line and the key of the first one.
+    file, and ``first_repeat`` is the line and the key of the first one. ``misread`` counts the values that a
+    collection cannot read as they were given.
     """
 
     loaded: int = 0
@@ -52,6 +53,7 @@ class Tally:
     expired: int = 0
     repeated: int = 0
     first_repeat: tuple[int, bytes] | None = None
+    misread: int = 0
     bad_lines: list[int] = field(default_factory=list[int])
     failed: list[ClientError] = field(default_factory=list[ClientError])
     problems: list[str] = field(default_factory=list[str])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import cast
 
-from kvbus.transfer.records import BadRecord, Record, Version, key_of, normalise_name, value_of
+from kvbus.transfer.records import BadRecord, Record, key_of, normalise_name, version_of
 
 _MONGODB_IDS = ("$oid", "$uuid", "$numberInt", "$numberLong")
 """The wrappers of identifiers in MongoDB's Extended JSON."""
@@ -28,7 +28,7 @@ def record_of_document(decoded: object, key_field: str, value_field: str | None)
     if not isinstance(key, str):
         raise BadRecord(f"the field {key_field!r} must be text or a number; select another field with --key")
     value = document if value_field is None else _field(document, value_field, "--value")
-    return Record(key_of(str(key)), (Version(value_of(value), None),))
+    return Record(key_of(str(key)), (version_of(value),))
 
 
 def _field(document: Mapping[str, object], wanted: str, option: str) -> object:

@@ -19,13 +19,12 @@ from kvbus.transfer.records import (
     KNOWN,
     BadRecord,
     Record,
-    Version,
     decoder,
     key_of,
     normalise_name,
     record_of,
     utf8,
-    value_of,
+    version_of,
 )
 
 Line = tuple[int, str]
@@ -205,7 +204,7 @@ def _ambiguity(decoded: object) -> BadRecord | None:
 
 def _pair(key: str, value: object) -> Record | BadRecord:
     try:
-        return Record(key_of(key), (Version(value_of(value), None),))
+        return Record(key_of(key), (version_of(value),))
     except BadRecord as error:
         return error
 

@@ -54,6 +54,12 @@ class Version(NamedTuple):
     ttl_ms: int | None
 
 
+class StringVersion(Version):
+    """A version whose value was a JSON string, and has lost its quotes."""
+
+    __slots__ = ()
+
+
 Settings = Mapping[str, str | int]
 """A keyspace's mode and consistency settings, as the reply to ``hello`` reports them."""
 
@@ -154,6 +160,11 @@ def value_of(value: object) -> bytes:
         BadRecord: The value cannot be encoded as UTF-8.
     """
     return utf8(value if isinstance(value, str) else _compact(value))
+
+
+def version_of(value: object) -> Version:
+    """Return a version without a TTL. The errors are as for :func:`value_of`."""
+    return (StringVersion if type(value) is str else Version)(value_of(value), None)
 
 
 def key_of(key: object) -> bytes:
@@ -281,7 +292,8 @@ def _whole_number(given: object, name: str) -> int:
 def _version(fields: Mapping[str, object]) -> Version:
     ttl_ms = fields.get("ttl_ms")
     value = _collection(fields) if "members" in fields or "fields" in fields else _data(fields, "value")
-    return Version(value, None if ttl_ms is None else _parse_ttl(ttl_ms))
+    kind = StringVersion if type(fields.get("value")) is str else Version
+    return kind(value, None if ttl_ms is None else _parse_ttl(ttl_ms))
 
 
 def _data(fields: Mapping[str, object], name: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -48,6 +49,7 @@ from kvbus.transfer.bulk_writer import BulkWriter, Tally
 if TYPE_CHECKING:
     from kvbus.client.api.options import WriteOptions
     from kvbus.transfer.csv_tables import Entry
+    from kvbus.transfer.records import Version
 
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
@@ -208,7 +210,7 @@ def load(
                 if ks is None and keyspace != DEFAULT_KEYSPACE:
                     parsed = (_with_default_keyspace(entry, keyspace) for entry in parsed)
                 if key_format is not None:
-                    parsed = (_in_collection(entry, key_format) for entry in parsed)
+                    parsed = (_in_collection(entry, key_format, tally) for entry in parsed)
                 size = os.fstat(source.fileno()).st_size if sys.stderr.isatty() and source.seekable() else None
                 with progress(size, source.tell) as advance:
                     writer.write_all(parsed, advance)
@@ -223,6 +225,12 @@ def load(
             records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
             for notice in (*revisions.notices, *writer.dumps.notices(connection.keyspaces, keyspace, records_read)):
                 print_stderr(f"kvbus: {notice}")
+    if tally.misread:
+        print_stderr(
+            f"kvbus: values that a collection cannot read, or reads as another type: {tally.misread:,}; a string is "
+            r'stored without its quotes, so include them ("\"dark\"" in JSON, """dark""" in CSV), '
+            "and load the file again"
+        )
     is_truncated = writer.dumps.is_truncated and not (partial or tally.stopped)
     if is_truncated:
         tally.problems.insert(0, _TRUNCATED)
@@ -256,16 +264,31 @@ def _key_format(prefix: str, hash_tag: bool | None, connection: ClusterConnectio
         raise typer.BadParameter(str(error), param_hint="--collection") from None
 
 
-def _in_collection(entry: Entry, key_format: KeyFormat) -> Entry:
+def _in_collection(entry: Entry, key_format: KeyFormat, tally: Tally) -> Entry:
     from kvbus.transfer.records import BadRecord
 
     line, record = entry
     if isinstance(record, ValueError):
         return entry
     try:
-        return line, record._replace(key=key_format.encode(record.key.decode()))
+        key = key_format.encode(record.key.decode())
     except UnicodeDecodeError:
         return line, BadRecord(f"the key {readable(record.key)} is not text; load it without --collection")
+    tally.misread += sum(map(_is_misread, record.versions))
+    return line, record._replace(key=key)
+
+
+def _is_misread(version: Version) -> bool:
+    """Return whether a collection cannot read a value, or reads a string as a number, a boolean or None."""
+    from kvbus.transfer.records import StringVersion
+
+    if not isinstance(version.value, bytes):
+        return True
+    try:
+        decoded = json.loads(version.value.decode())
+    except (ValueError, RecursionError):
+        return True
+    return isinstance(version, StringVersion) and not isinstance(decoded, str | dict | list)
 
 
 @cache

@@ -50,6 +50,21 @@ def test_collection_finds_every_loaded_document(unharmed_cluster, tmp_path, hash
             assert dict(client.collection(prefix, hash_tag=hash_tag).items()) == documents
 
 
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        (r'{"a": "dark", "b": "10115", "c": "true", "d": 100, "e": "\"dark\"", "f": "[1]", "g": true}', 3),
+        ('{"key": "a", "value": "1"}\n{"key": "b", "value": 1}\n', 1),
+        ('key,value\na,dark\nb,"""dark"""\nc,100\n', 1),
+        ('{"a": 1, "b": {"c": "1"}}', 0),
+    ],
+)
+def test_values_that_a_collection_would_misread_are_counted(unharmed_cluster, tmp_path, text, count):
+    (file := tmp_path / "settings").write_text(text)
+    done = run_on(unharmed_cluster, "load", str(file), "--collection", "misread/")
+    assert re.findall(r"as another type: (\d+)", done.stderr) == [str(count)] * (count > 0)
+
+
 def test_repeated_keys_are_reported(unharmed_cluster, tmp_path):
     file = tmp_path / "parts.csv"
     file.write_text("key,value\nshelf-1,bolt\nshelf-2,nut\nshelf-1,washer\n")
