@@ -44,15 +44,23 @@ def _size_in_bytes(given: object) -> object:
     return parse_size(given) if isinstance(given, str) else given
 
 
+def _with_full_unit(given: object) -> object:
+    """Complete a binary unit as Kubernetes writes it, such as ``Gi``."""
+    return f"{given.strip()}B" if isinstance(given, str) and given.strip().endswith(("i", "I")) else given
+
+
 def parse_size(text: str) -> int:
-    """Return the bytes in a size such as ``10GB`` or ``512MiB``.
+    """Return the bytes in a size such as ``10GB``, ``512MiB`` or ``512Mi``.
 
     Raises:
         ValueError: The text is not a size.
     """
-    if re.fullmatch(r"[0-9]{1,19}|[0-9]{1,19}(\.[0-9]{1,19})? ?([kmgtp]i?)?b", text.strip(), re.IGNORECASE) is None:
+    if (
+        re.fullmatch(r"[0-9]{1,19}|[0-9]{1,19}(\.[0-9]{1,19})? ?(b|[kmgtp](b|ib?))", text.strip(), re.IGNORECASE)
+        is None
+    ):
         raise ValueError('should be a number of bytes, or a size such as "10GB" or "512MiB"')
-    return int(TypeAdapter(ByteSize).validate_python(text))
+    return int(TypeAdapter(ByteSize).validate_python(_with_full_unit(text)))
 
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
@@ -67,7 +75,8 @@ Quorum = Annotated[
     Discriminator(lambda value: "level" if isinstance(value, str) else "number"),
 ]
 Weight = Annotated[float, Field(gt=0, allow_inf_nan=False)]
-Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50)]
+_Bytes = Annotated[ByteSize, Field(le=1 << 50), BeforeValidator(_with_full_unit)]
+Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50), BeforeValidator(_with_full_unit)]
 """Bytes, as a number or as text with a unit: ``"256MiB"``, ``"1GB"``."""
 Quota = Annotated[int, BeforeValidator(_size_in_bytes), Field(ge=0, le=MAX_QUOTA_BYTES)]
 """A plain integer, which may be written like a ``Size``."""
@@ -182,7 +191,7 @@ class RepairSection(Section):
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
-    between_dcs: Annotated[ByteSize, Field(le=1 << 50), AfterValidator(_check_repair_rate)] = ByteSize(0)
+    between_dcs: Annotated[_Bytes, AfterValidator(_check_repair_rate)] = ByteSize(0)
     cpu_share: float = Field(default=1, ge=0.01, le=1, allow_inf_nan=False)
 
 

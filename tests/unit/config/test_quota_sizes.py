@@ -3,7 +3,7 @@
 import pytest
 from pydantic import ValidationError
 
-from kvbus.config.schema import KeyspaceSection
+from kvbus.config.schema import KeyspaceSection, RepairSection, StorageSection
 
 
 @pytest.mark.parametrize(
@@ -15,7 +15,13 @@ def test_quota_is_a_number_or_a_size(given, size_bytes):
     assert (type(quota_bytes), quota_bytes) == (int, size_bytes)
 
 
-@pytest.mark.parametrize("given", [-1, 1.5, True, "", "0.5", "10G", "10Gbit", "10GB please", "-1GB", "2000TiB"])
+@pytest.mark.parametrize("given", [-1, 1.5, True, "", "0.5", "10G", "10i", "10Gbit", "10GB please", "-1GB", "2000TiB"])
 def test_other_quotas_are_refused(given):
     with pytest.raises(ValidationError):
         KeyspaceSection(quota_bytes=given)
+
+
+def test_every_size_may_have_a_binary_unit_of_kubernetes():
+    assert KeyspaceSection(quota_bytes="10Gi").quota_bytes == 10 << 30
+    assert StorageSection(memory_budget="512Mi").memory_budget == 512 << 20
+    assert RepairSection(between_dcs="64Ki").between_dcs == 64 << 10
