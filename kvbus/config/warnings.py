@@ -26,6 +26,7 @@ def config_warnings(config: NodeConfig) -> list[str]:
         *_shared_hosts(config),
         *_empty_data_centres(config),
         *_critical_data_centres(config),
+        *_ignored_quotas(config),
     ]
 
 
@@ -80,6 +81,14 @@ def _replicas(config: NodeConfig) -> list[str]:
     return [
         f"[cluster] replicas asks for {configured} replicas of each key, but the members can hold only {effective}; "
         "add members, or lower the replication factor"
+    ]
+
+
+def _ignored_quotas(config: NodeConfig) -> list[str]:
+    return [
+        f"the rocks engine does not enforce the quota of keyspace {name}; remove quota_bytes, or use the lsm engine"
+        for name, keyspace in config.keyspaces.items()
+        if keyspace.quota_bytes and config.engine.lower() == "rocks"
     ]
 
 

@@ -97,3 +97,10 @@ def test_data_centre_without_replicas_causes_a_warning(tmp_path: Path) -> None:
     members = tuple(replace(member, dc=dc) for member, dc in zip(plain.members, ("east", "east", "west"), strict=True))
     (warning,) = config_warnings(replace(plain, members=members, replicas={"east": 2}))
     assert warning.startswith("[cluster] replicas has no entry for west")
+
+
+@pytest.mark.parametrize(("engine", "count"), [("lsm", 0), ("memory", 0), ("rocks", 1)])
+def test_engine_that_ignores_a_quota_causes_a_warning(tmp_path: Path, engine: str, count: int) -> None:
+    keyspaces = {"default": Keyspace(name="default"), "logs": Keyspace(name="logs", quota_bytes=1)}
+    warnings = config_warnings(replace(config(tmp_path), engine=engine, keyspaces=keyspaces))
+    assert ["quota of keyspace logs" in warning for warning in warnings] == [True] * count
