@@ -354,6 +354,8 @@ def down(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
                 if not node.wait_for_exit():
                     node.kill()
                     print_stderr(f"{node.name} did not stop within {STOP_SECONDS:.0f} s and was killed")
+                # The keeper of an open store would otherwise restart the node during the wait for the others.
+                cluster_folder.mark_stopped(node.name)
         cluster_folder.mark_stopped(*(node.name for node in cluster_folder.nodes()))
         if output is Output.JSON:
             _print_nodes(cluster_folder.nodes(), output)
