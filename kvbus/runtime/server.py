@@ -28,6 +28,7 @@ from kvbus.node.data_directory import DataDirectory
 from kvbus.node.machine import Node
 from kvbus.node.peer_positions import SAVE_SECONDS
 from kvbus.plugins import engine_plugin
+from kvbus.ports.engine import Engine, ReclaimingEngine
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.disk.sync_thread import SyncThread
 from kvbus.runtime.driver import Driver
@@ -66,6 +67,7 @@ _WARNING_EVENTS = (
 _WATCH_SECONDS = 1.0
 _DRAIN_SECONDS = 5.0
 _DRAIN_STEP_SECONDS = 0.01
+_RECLAIM_SECONDS = 5.0
 _LAST_REQUESTS_SECONDS = 0.1
 _NOTICE_SECONDS = 0.3
 """The round-trip time within which a client learns of the stop and its last request arrives."""
@@ -79,6 +81,7 @@ logger = structlog.get_logger(__name__)
 def run_node(config: NodeConfig, log_file: str | None = None) -> int:
     """Run one node in the foreground until SIGTERM or SIGINT, and return the exit status.
 
+    SIGUSR1 stops the node too, but first lets it return disk space. The keeper of a ``LocalStore`` sends that signal.
     ``log_file`` is the file that standard error is redirected to, if that file should be rotated.
 
     Raises:
@@ -156,7 +159,7 @@ class Server:
             logger.warning("configuration", reason=warning)
         self._config = self._directory.config
         self._stop = asyncio.Event()
-        self.is_terminated = False
+        self.is_terminated = self._reclaims_space = False
         self._logged_rejection = ""
         self._positions_thread = ThreadPoolExecutor(1, "positions")
         self._positions_write: Future[None] | None = None
@@ -250,6 +253,8 @@ class Server:
         if self.is_terminated:
             self._service_manager.notify_stopping()
             await self._drain(node, driver, transport)
+            if self._reclaims_space:
+                await _reclaim_space(engine)
         else:
             # A node that has gone back in time must not vote or acknowledge writes any longer.
             driver.stop()
@@ -309,11 +314,11 @@ class Server:
 
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._terminate)
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+            loop.add_signal_handler(number, self._terminate, number == signal.SIGUSR1)
 
-    def _terminate(self) -> None:
-        self.is_terminated = True
+    def _terminate(self, reclaims_space: bool) -> None:
+        self.is_terminated, self._reclaims_space = True, reclaims_space
         self._stop.set()
 
     async def _drain(self, node: Node, driver: Driver, transport: ZmqTransport) -> None:
@@ -341,6 +346,15 @@ class Server:
             sys.stderr.close()
         finally:
             os._exit(1)
+
+
+async def _reclaim_space(engine: Engine) -> None:
+    """Let the engine finish its overdue jobs, up to a time limit. The next stop continues them."""
+    deadline = monotonic() + _RECLAIM_SECONDS
+    for _ in engine.reclaim_space() if isinstance(engine, ReclaimingEngine) else ():
+        if monotonic() > deadline:
+            return
+        await asyncio.sleep(_DRAIN_STEP_SECONDS)
 
 
 async def _wait_until_idle(node: Node, transport: ZmqTransport, seconds: float) -> None:

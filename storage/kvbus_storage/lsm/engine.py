@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from time import monotonic
 
+from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.types import Lsn
 from kvbus.ports.background_sync import Rollback, Syncer
 from kvbus.ports.disk import Disk
@@ -52,6 +53,8 @@ _MAX_SEGMENTS = 32
 
 The limit is needed because every restart adds a segment, even if little was written.
 """
+_NEGLIGIBLE_BYTES = 4 << 20
+"""Files of this total size are not worth a delay of the shutdown."""
 _MIN_MOVED, _BYTES_PER_MOVED, _MAX_MOVED, _MOVED_WHEN_IDLE = 16, 128, 1024, 512
 """Limits on the number of records that each commit moves from a flushed memtable to the row cache."""
 _MAINTAINED_BYTES = 4096
@@ -466,6 +469,21 @@ class LsmEngine(LoggedEngine[CommitLog]):
         self._maintenance.manual_compaction = ManualCompaction()
         self._maintenance.throttle.resume_compactions()
         self.compact_due()
+
+    def reclaim_space(self) -> Iterator[None]:
+        """Run the jobs that short runs have put off. See :class:`~kvbus.ports.engine.ReclaimingEngine`."""
+        catalog, maintenance = self._catalog, self._maintenance
+        stored_bytes = catalog.table_bytes + self._log.tail.log_bytes
+        has_garbage = stored_bytes > _NEGLIGIBLE_BYTES and stored_bytes > 2 * self.live_bytes([(b"", AFTER_ALL)])
+        # These backlogs take little space, but they slow down every start and every write.
+        if has_garbage or self._log.segment - catalog.base > _MAX_SEGMENTS or maintenance.throttle.is_far_behind:
+            failures = maintenance.failures
+            for start in (self.flush, self.compact) if has_garbage else (self.flush,):
+                start()
+                while maintenance.failures == failures and (
+                    self.flush_due() or self.compact_due() or self._is_freeze_due or maintenance.has_work
+                ):
+                    yield
 
     def lend_memory(self, size_bytes: int) -> None:
         """Lend ``size_bytes``, but at most 3/4 of the budget. The caches shrink, and writers slow down earlier."""

@@ -175,6 +175,12 @@ class Maintenance:
         return max(0.0, self._clock() - self._flush_awaited_since)
 
     @property
+    def has_work(self) -> bool:
+        """Whether a job is running or being installed, or a flush, a sweep or a manual compaction is waiting."""
+        is_running = self._installer.is_busy or self._catalog.is_syncing or self._log.is_rotating
+        return bool(is_running or self._memtables.frozen or self._catalog.obsolete_files or self.manual_compaction)
+
+    @property
     def depth(self) -> int:
         """The maximum number of overlapping runs in level 0."""
         return self._picker.depth(self._catalog.levels)
