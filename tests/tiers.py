@@ -147,6 +147,7 @@ _DATA_GUARDS = (
     "live/backup/test_backup.py",
     "live/backup/test_disaster_recovery.py",
     "live/backup/test_dump_guarantees.py",
+    "live/client/test_store_life.py",
     "live/cluster/test_cp_kills.py",
     "live/cluster/test_members.py",
     "live/cluster/test_stop.py",

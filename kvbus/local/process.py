@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic, sleep
 
+from kvbus.errors import ConfigError
+
 LOG_VARIABLE = "KVBUS_LOG"
 """The environment variable that names a node's log file.
 
@@ -22,12 +24,31 @@ _PF_KTHREAD = 0x200000
 _EXEC_SECONDS = 1.0
 
 
+def python_executable() -> str:
+    """Return the Python interpreter. In a bundled program or under uWSGI, ``sys.executable`` is another program.
+
+    Raises:
+        ConfigError: This process has no interpreter that it could start.
+    """
+    is_frozen = hasattr(sys, "frozen")
+    # A program that embeds Python passes it no command line.
+    if re.fullmatch(r"python[0-9.]*t?", Path(sys.executable or "").name) or (sys.orig_argv and not is_frozen):
+        return sys.executable
+    installed = Path(sys.prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+    if is_frozen or not installed.exists():
+        raise ConfigError(
+            f"a local node needs a Python interpreter, and {sys.executable} is not one; run the program with Python, "
+            "or start the node separately with kvbus cluster up"
+        )
+    return str(installed)
+
+
 def module_command(module: str, *arguments: str) -> list[str]:
     """Return the command that runs a kvbus module.
 
     ``-P`` prevents files in the current directory, such as a ``queue.py``, from shadowing other modules.
     """
-    return [sys.executable, "-P", "-m", module, *arguments]
+    return [python_executable(), "-P", "-m", module, *arguments]
 
 
 def module_environment() -> dict[str, str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Self, cast
 
 from kvbus.errors import ConfigError
 from kvbus.system.platforms import require_posix
+from kvbus.system.shell_quoting import shell_word
 
 if TYPE_CHECKING:
     from kvbus.client import AsyncClient, Client
@@ -22,8 +23,9 @@ _CHANGE_DEADLINE_MS = 15_000
 class LocalStore:
     """A durable store in a directory, which one node serves while any process has the store open.
 
-    The constructor starts the node unless it is running. The node stops when the last process has closed the store or
-    has died. The directory is that of an ordinary local cluster, so commands work on it with ``--dir``.
+    The constructor starts the node unless it is running. The node is restarted if it crashes, and stops when the last
+    process has closed the store or has died. The directory is that of an ordinary local cluster, so commands work on it
+    with ``--dir``. A pickled copy of the store can open clients, but does not keep the node running.
 
     Args:
         path: The directory. It is created if it is missing. Otherwise it must be empty, or hold a store.
@@ -35,7 +37,8 @@ class LocalStore:
         key: The path of the credentials file, which only the directory's owner can read.
 
     Raises:
-        ConfigError: The directory has other contents, a setting is invalid, or an existing keyspace has other settings.
+        ConfigError: The directory has other contents or is in use in another container, a setting is invalid, or an
+            existing keyspace has other settings.
         KvbusError: The node has not started. The message has the last line of its log.
     """
 
@@ -51,11 +54,11 @@ class LocalStore:
         if default.get("mode", "cp") == "cp":
             default = {**_DEFAULT_SETTINGS, **default}
         self._folder: StoreFolder | None = StoreFolder(folder, {"default": default})
-        self.url: str = "kvbus://" + ",".join(node.client.removeprefix("tcp://") for node in self._folder.nodes)
+        self.url: str = _url([node.client for node in self._folder.nodes])
         self.key: str = self._folder.key
         try:
             if wanted:
-                self._add_keyspaces(wanted)
+                self._add_keyspaces(wanted, folder)
         except BaseException:
             self.close()
             raise
@@ -67,6 +70,9 @@ class LocalStore:
             keyspace: The keyspace of the operations that name none.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
+
+        Raises:
+            KvbusError: The node has crashed and cannot start again. The message has the last line of its log.
         """
         from kvbus.client import Client
 
@@ -82,6 +88,9 @@ class LocalStore:
             keyspace: The keyspace of the operations that name none.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
+
+        Raises:
+            KvbusError: The node has crashed and cannot start again. The message has the last line of its log.
         """
         from kvbus.client import AsyncClient
 
@@ -107,11 +116,15 @@ class LocalStore:
     def _addresses(self) -> list[str]:
         if self._folder is None:
             raise RuntimeError("the store is closed; open a new LocalStore")
-        return [node.client for node in self._folder.nodes]
+        self._folder.revive()
+        addresses = [node.client for node in self._folder.nodes]
+        self.url = _url(addresses)
+        return addresses
 
-    def _add_keyspaces(self, wanted: Mapping[str, KeyspaceSection]) -> None:
+    def _add_keyspaces(self, wanted: Mapping[str, KeyspaceSection], folder: Path) -> None:
         """Add the missing keyspaces, unless an existing one has other settings. Omitted settings are not compared."""
         from kvbus.config.keyspace_plan import plan_keyspaces, setting_text
+        from kvbus.core.keyspace_settings import option_words
         from kvbus.plugins import installed_modes
 
         with self.client() as client:
@@ -120,12 +133,19 @@ class LocalStore:
             for step in steps:
                 if step.action != "add":
                     actual = ", ".join(setting_text(key, value) for key, value in step.previous.items())
+                    options = " ".join(option_words(step.settings))
+                    where = f"--dir {shell_word(folder)}"
                     raise ConfigError(
-                        f"keyspace {step.keyspace} exists with {actual}; pass that in keyspaces, or change it with "
-                        "kvbus keyspace set while the store is open"
+                        f"keyspace {step.keyspace} exists with {actual}; pass that in keyspaces, or close the store "
+                        f"and run: kvbus cluster up {where} && kvbus keyspace set {step.keyspace} {options} {where} "
+                        f"&& kvbus cluster down {where}"
                     )
             for step in steps:
                 client.admin("keyspace", {"name": step.keyspace, **step.settings}, deadline_ms=_CHANGE_DEADLINE_MS)
+
+
+def _url(addresses: list[str]) -> str:
+    return "kvbus://" + ",".join(address.removeprefix("tcp://") for address in addresses)
 
 
 def _sections(keyspaces: Mapping[str, object], path: Path) -> dict[str, KeyspaceSection]:

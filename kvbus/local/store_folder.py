@@ -9,7 +9,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from fcntl import LOCK_EX, LOCK_SH, flock
 from pathlib import Path
@@ -17,17 +17,21 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.errors import ConfigError
-from kvbus.local.folder import STOP_SECONDS, ClusterFolder, LocalNode, planned_node
+from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
 from kvbus.local.launch import READY_SECONDS, StartError, is_serving, readiness
 from kvbus.local.ports import PortBlock
-from kvbus.local.process import last_line
-from kvbus.local.store_keeper import USERS_FILE, is_held, start_keeper
+from kvbus.local.process import last_line, python_executable
+from kvbus.local.store_keeper import CLOSE_SECONDS, RESTART_SECONDS, USERS_FILE, is_at, is_held, start_keeper
 from kvbus.security.key_files import read_table
 from kvbus.system.folders import make_folder, sync_file, sync_folder
+from kvbus.system.ownership import inherit_owners
 from kvbus.system.shell_quoting import shell_word
 
 _POLL_SECONDS = 0.01
 _PRIVATE_MODE = 0o700
+_EXIT_SECONDS = 5.0
+"""A node whose directory was moved exits within this time."""
+_GITIGNORE = ".gitignore"
 
 
 class StoreFolder:
@@ -58,8 +62,11 @@ class StoreFolder:
                 flock(folder_lock, LOCK_EX)
                 self._check_contents()
                 self._folder = self._open(".", os.O_RDONLY, folder_lock)
+                if not (is_running := self._is_serving(folder_lock)):
+                    self._check_start(folder_lock)
                 flock(self._open(USERS_FILE, os.O_RDONLY | os.O_CREAT, folder_lock), LOCK_SH)
-                if not self._is_serving():
+                inherit_owners(path)
+                if not is_running:
                     self._start(folder_lock, new_keyspaces)
                 self.nodes, key = self._cluster.nodes(), self._cluster.client_key(os.environ)
                 self.key = os.path.normpath(key) if key else ""
@@ -69,13 +76,41 @@ class StoreFolder:
                 raise ConfigError(f"{path} cannot hold a store ({error}); correct that, or choose another") from error
             raise
 
+    def __getstate__(self) -> dict[str, object]:
+        """Omit the descriptors and the child process, which mean nothing to another process."""
+        return {**vars(self), "_descriptors": [], "_keeper": None}
+
+    def revive(self) -> None:
+        """Wait until a node that has crashed serves again, and update :attr:`nodes`.
+
+        Raises:
+            KvbusError: The node cannot start.
+        """
+        if (node := self._sole_node()) and node.pid is not None and not node.is_running():
+            # A command may be about to record that it has stopped the node.
+            sleep(RESTART_SECONDS)
+            with self._cluster.locked() as folder_lock:
+                if (node := self._sole_node()) and node.pid is not None and not self._is_serving(folder_lock):
+                    self._check_start(folder_lock)
+                    self._start(folder_lock, {})
+                    node = self._sole_node()
+        self.nodes = [node] if node else self.nodes
+
+    def _sole_node(self) -> LocalNode | None:
+        """Return the node, unless there are several, or the store that this process has opened is gone."""
+        with suppress(ConfigError):
+            if self._descriptors and is_at(self._path / USERS_FILE, self._descriptors[-1]):
+                node, *others = self._cluster.nodes()
+                return None if others else node
+        return None
+
     def close(self) -> None:
         """Stop using the store. If no other process uses it, wait until the keeper has stopped the node."""
         if not self._descriptors:
             return
         os.close(self._descriptors.pop())
         try:
-            deadline = monotonic() + 2 * STOP_SECONDS
+            deadline = monotonic() + CLOSE_SECONDS
             while self._is_about_to_stop() and monotonic() < deadline:
                 sleep(_POLL_SECONDS)
         finally:
@@ -105,23 +140,46 @@ class StoreFolder:
         """Refuse a directory that belongs to something else. The users' file is the first one that a store creates."""
         if self._cluster.exists():
             self._cluster.nodes()
-        elif (names := sorted({*os.listdir(self._path)} - {"lost+found"})) and USERS_FILE not in names:
-            raise ConfigError(f"{self._path} is not a store, and it contains {names[0]!r}; choose an empty directory")
+            return
+        names = {*os.listdir(self._path)} - {"lost+found", ".gitkeep"}
+        if _GITIGNORE in names and b"*" in (self._path / _GITIGNORE).read_bytes().split():
+            names.remove(_GITIGNORE)
+        if names and USERS_FILE not in names:
+            raise ConfigError(f"{self._path} is not a store, and it contains {min(names)!r}; choose an empty directory")
 
-    def _is_serving(self) -> bool:
+    def _is_serving(self, folder_lock: int) -> bool:
         """Return whether a node is running. Wait for one that is starting or stopping."""
-        running = [node for node in self._cluster.nodes() if node.is_running()] if self._cluster.exists() else []
-        if running and not Path(running[0].config).exists():
-            raise ConfigError(f"{self._path} was moved while its node was running; close the store, then try again")
-        return bool(running) and _becomes_ready(running[0])
+        nodes = self._cluster.nodes() if self._cluster.exists() else []
+        # A node whose directory was moved is about to exit.
+        running = [node for node in nodes if node.is_running() and Path(node.config).exists()]
+        if not (running and _becomes_ready(node := running[0])):
+            return False
+        # A restored copy lists the PID of the original's node, which is about to exit too.
+        is_other = (self._path / _data_lock(node)).exists() and not is_held(_data_lock(node), folder_lock)
+        return not (is_other and node.wait_for_exit())
 
-    def _start(self, folder_lock: int, new_keyspaces: Mapping[str, Mapping[str, object]]) -> None:
-        former, *others = self._cluster.nodes() if self._cluster.exists() else [None]
+    def _check_start(self, folder_lock: int) -> None:
+        """Wait until the previous node has exited, and raise ``ConfigError`` if this process cannot start the next."""
+        python_executable()
+        if not self._cluster.exists():
+            return
+        node, *others = self._cluster.nodes()
         if others:
             command = f"kvbus cluster up --dir {shell_word(self._path)}"
             raise ConfigError(f"{self._path} holds a stopped cluster of several nodes; start it with: {command}")
-        if former is not None:
-            former.wait_for_exit()
+        node.wait_for_exit()
+        # Unlike a PID, the locks also show a node in another container.
+        deadline = monotonic() + _EXIT_SECONDS
+        while is_held(node.name, folder_lock) or is_held(_data_lock(node), folder_lock):
+            if monotonic() > deadline:
+                raise ConfigError(
+                    f"{self._path} is in use by kvbus verify, or by a node in another container or on another "
+                    "machine; close the store there, or run a cluster that both can reach"
+                )
+            sleep(_POLL_SECONDS)
+
+    def _start(self, folder_lock: int, new_keyspaces: Mapping[str, Mapping[str, object]]) -> None:
+        former = self._cluster.nodes()[0] if self._cluster.exists() else None
         # The block stays reserved until the node listens, so stores that start together get different ports.
         with closing(PortBlock(1, preferred=None if former is None else former.port())) as ports:
             node = planned_node(self._path, 0, ports.base)
@@ -131,14 +189,25 @@ class StoreFolder:
                 node = self._relocate(former, node)
             log_start = node.log.stat().st_size if node.log.exists() else 0
             self._keeper = start_keeper(self._path, node.name, folder_lock)
-            if not _becomes_ready(node, self._keeper):
+            if not _becomes_ready(self._started_node(self._keeper, None if former is None else former.pid)):
                 raise StartError(f"the node has not started: {last_line(node.log, log_start) or f'see {node.log}'}")
+
+    def _started_node(self, keeper: subprocess.Popen[bytes], former_pid: int | None) -> LocalNode:
+        """Wait until the keeper has recorded the PID of its node, or has exited."""
+        deadline = monotonic() + READY_SECONDS
+        while (node := self._cluster.nodes()[0]).pid in (None, former_pid) and not node.is_running():
+            if keeper.poll() is not None or monotonic() > deadline:
+                break
+            sleep(_POLL_SECONDS)
+        return node
 
     def _create(self, node: LocalNode, keyspaces: Mapping[str, Mapping[str, object]]) -> None:
         """Write the store's files. The list of nodes comes last, so an interrupted creation is repeated."""
         from kvbus.local.config_files import KEYS, write_configs
         from kvbus.security.new_keys import make_cluster
 
+        if not (self._path / _GITIGNORE).exists():
+            (self._path / _GITIGNORE).write_text("# This store holds secret keys.\n*\n", encoding="utf-8")
         node.folder.mkdir(mode=_PRIVATE_MODE, exist_ok=True)
         if not (self._path / KEYS).exists():
             staged = self._path / f"{KEYS}.new"
@@ -171,14 +240,19 @@ class StoreFolder:
         return node
 
 
-def _becomes_ready(node: LocalNode, keeper: subprocess.Popen[bytes] | None = None) -> bool:
-    """Wait until a node serves clients. Return False if it exits, which its ``keeper`` shows if that is given.
+def _data_lock(node: LocalNode) -> str:
+    """Return the file that a running node locks, relative to the store's directory."""
+    return f"{node.name}/data/LOCK"
+
+
+def _becomes_ready(node: LocalNode) -> bool:
+    """Wait until a node serves clients. Return False if it exits.
 
     Raises:
         StartError: The wait has timed out.
     """
     deadline = monotonic() + READY_SECONDS
-    while node.is_running() if keeper is None else keeper.poll() is None:
+    while node.is_running():
         if is_serving(readiness(node.http)):
             return True
         if monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""The parent of a ``LocalStore``'s node, which stops it when no process uses the store any more.
+"""The parent of a ``LocalStore``'s node, which restarts it after a crash and stops it when the store has no user.
 
 It runs as ``python -m kvbus.local.store_keeper FOLDER NODE DESCRIPTOR``. Three ``flock`` locks coordinate the
 processes, and the kernel releases them when a process dies:
@@ -8,7 +8,7 @@ lock on                meaning
 =====================  =========================================================================================
 the directory          A process starts or stops the node, or tests another lock. Commands take this lock too.
 ``store.lock``         Every process that has the store open holds a shared lock.
-the node's directory   The keeper holds it while it runs. A node that a command has started has no keeper.
+the node's directory   The keeper holds it while its node runs. A node that a command has started has no keeper.
 =====================  =========================================================================================
 
 The keeper inherits the directory's lock as ``DESCRIPTOR``. It starts the node itself, so that the death of the process
@@ -21,15 +21,25 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
-from time import sleep
+from time import monotonic, sleep
 
+from kvbus.errors import ConfigError
 from kvbus.local.process import DetachedProcess, module_command, module_environment, spawn
+from kvbus.system.ownership import inherit_owners
 
 USERS_FILE = "store.lock"
 POLL_SECONDS = 0.05
+CLOSE_SECONDS = 20.0
+"""The time within which the node returns disk space and stops."""
+RESTART_SECONDS, _MAX_RESTART_SECONDS = 1.0, 16.0
+"""The pause before a restart, which doubles while the node keeps exiting.
+
+A command that has stopped the node records that within the first pause.
+"""
 
 
 def start_keeper(folder: Path, name: str, folder_lock: int) -> subprocess.Popen[bytes]:
@@ -49,6 +59,9 @@ def start_keeper(folder: Path, name: str, folder_lock: int) -> subprocess.Popen[
 def is_held(name: str, folder: int) -> bool:
     """Return whether a process holds a lock on the entry ``name`` of the directory with the descriptor ``folder``."""
     try:
+        # On NFS, an exclusive lock needs a file that is open for writing.
+        descriptor = os.open(name, os.O_RDWR, dir_fd=folder)
+    except (IsADirectoryError, PermissionError):
         descriptor = os.open(name, os.O_RDONLY, dir_fd=folder)
     except FileNotFoundError:
         return False
@@ -56,6 +69,14 @@ def is_held(name: str, folder: int) -> bool:
         return not _try_lock(descriptor)
     finally:
         os.close(descriptor)
+
+
+def is_at(path: Path, descriptor: int) -> bool:
+    """Return whether ``path`` still leads to the file or directory that ``descriptor`` has opened."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), path.stat())
+    except OSError:
+        return False
 
 
 def _try_lock(descriptor: int) -> bool:
@@ -66,42 +87,104 @@ def _try_lock(descriptor: int) -> bool:
     return True
 
 
-def _wait_until_unused(node: subprocess.Popen[bytes], folder: int) -> bool:
-    """Return True, with the directory locked, when the store has no user. Return False if the node exits first."""
-    while node.poll() is None:
-        if _try_lock(folder):
-            if not is_held(USERS_FILE, folder):
-                return True
-            flock(folder, LOCK_UN)
-        sleep(POLL_SECONDS)
-    return False
+class _Keeper:
+    """Runs the node ``name`` of the store in ``path``. ``folder_lock`` is the descriptor that holds its lock."""
+
+    def __init__(self, path: Path, name: str, folder_lock: int) -> None:
+        self._path, self._name = path, name
+        # Descriptors stay valid if the directory is moved.
+        self._folder = os.open(".", os.O_RDONLY, dir_fd=folder_lock)
+        self._node_folder = os.open(name, os.O_RDONLY, dir_fd=folder_lock)
+        self._is_terminated = False
+        self._node = self._spawn()
+        from kvbus.local.folder import ClusterFolder
+
+        self._cluster = ClusterFolder(path)
+
+    def terminate(self) -> None:
+        """Stop the node for good."""
+        self._is_terminated = True
+        self._node.terminate()
+
+    def run(self, folder_lock: int) -> None:
+        """Return when the node has stopped, or needs no keeper any more."""
+        pause_seconds = RESTART_SECONDS
+        try:
+            while True:
+                started_at = monotonic()
+                self._record(self._node.pid)
+                os.close(folder_lock)
+                if self._wait_until_unused(lambda: self._node.poll() is not None):
+                    self._stop()
+                    return
+                flock(self._node_folder, LOCK_UN)
+                if monotonic() > started_at + _MAX_RESTART_SECONDS:
+                    pause_seconds = RESTART_SECONDS
+                self._pause(pause_seconds)
+                pause_seconds = min(2 * pause_seconds, _MAX_RESTART_SECONDS)
+                flock(folder_lock := os.open(".", os.O_RDONLY, dir_fd=self._folder), LOCK_EX)
+                # Otherwise a command has stopped the node, or another process has started it.
+                has_crashed = self._node.pid in self._listed_pids() and not self._is_terminated
+                if not (has_crashed and is_held(USERS_FILE, folder_lock)):
+                    return
+                self._node = self._spawn()
+        except BaseException:
+            self._node.kill()
+            raise
+
+    def _spawn(self) -> subprocess.Popen[bytes]:
+        flock(self._node_folder, LOCK_SH)
+        return spawn(self._path / self._name / "config.toml", self._path / self._name / "log")
+
+    def _pause(self, seconds: float) -> None:
+        """Wait for ``seconds``, or until the store has no user."""
+        end = monotonic() + seconds
+        self._wait_until_unused(lambda: monotonic() >= end or self._is_terminated)
+        flock(self._folder, LOCK_UN)
+
+    def _wait_until_unused(self, is_over: Callable[[], bool]) -> bool:
+        """Return True, with the directory locked, when the store has no user. Return False if ``is_over`` is first."""
+        while not is_over():
+            if _try_lock(self._folder):
+                if not is_held(USERS_FILE, self._folder):
+                    return True
+                flock(self._folder, LOCK_UN)
+            sleep(POLL_SECONDS)
+        return False
+
+    def _stop(self) -> None:
+        if len(self._listed_pids()) > 1:
+            # A command has added nodes, which need this one. They all run until a command stops them.
+            return
+        # This signal lets the node return disk space before it stops.
+        self._node.send_signal(signal.SIGUSR1)
+        self._node.send_signal(signal.SIGCONT)
+        with suppress(subprocess.TimeoutExpired):
+            self._node.wait(CLOSE_SECONDS)
+        self._node.kill()
+        self._node.wait()
+        with suppress(OSError):
+            self._record(None)
+
+    def _listed_pids(self) -> list[int | None]:
+        """Return the PIDs in ``cluster.json``, or nothing if the store was moved or deleted."""
+        with suppress(ConfigError):
+            if is_at(self._path / self._name, self._node_folder):
+                return [node.pid for node in self._cluster.nodes()]
+        return []
+
+    def _record(self, pid: int | None) -> None:
+        if self._listed_pids():
+            self._cluster.set_pid(self._name, pid)
+            inherit_owners(self._path)
 
 
 def main() -> None:
     """Run the node until the store has no user."""
-    path, name, inherited_lock = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-    # Descriptors stay valid if the directory is moved.
-    folder = os.open(".", os.O_RDONLY, dir_fd=inherited_lock)
-    flock(os.open(name, os.O_RDONLY, dir_fd=folder), LOCK_SH)
-    node = spawn(path / name / "config.toml", path / name / "log")
-    signal.signal(signal.SIGTERM, lambda number, frame: node.terminate())
-    try:
-        from kvbus.local.folder import STOP_SECONDS, ClusterFolder
-
-        cluster_folder = ClusterFolder(path)
-        cluster_folder.set_pid(name, node.pid)
-        os.close(inherited_lock)
-        if _wait_until_unused(node, folder):
-            node.terminate()
-            node.send_signal(signal.SIGCONT)
-            with suppress(subprocess.TimeoutExpired):
-                node.wait(STOP_SECONDS)
-            with suppress(OSError):
-                if os.path.samestat(os.fstat(folder), path.stat()):
-                    cluster_folder.set_pid(name, None)
-    finally:
-        node.kill()
-        node.wait()
+    folder_lock = int(sys.argv[3])
+    keeper = _Keeper(Path(sys.argv[1]), sys.argv[2], folder_lock)
+    signal.signal(signal.SIGTERM, lambda number, frame: keeper.terminate())
+    keeper.run(folder_lock)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp
 from kvbus.runtime.disk.writeback import start_writeback
 from kvbus.runtime.open_files import max_read_files
 from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
+from kvbus.system.ownership import inherit_owner
 
 _LOCK_NAME = "LOCK"
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 10, 0.05
@@ -87,6 +88,7 @@ class OsFolder:
         target = self._path(path)
         self._make_parent(target)
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        inherit_owner(target)
         return OsAppendFile(descriptor, fill_step_bytes)
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
@@ -115,6 +117,7 @@ class OsFolder:
         temporary = target.with_name(target.name + _TEMPORARY_SUFFIX)
         self._make_parent(target)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        inherit_owner(temporary)
         try:
             _write_all(descriptor, data, 0)
             sync_descriptor(descriptor)
@@ -157,6 +160,7 @@ class OsFolder:
         # Never create the root. If it was moved or deleted, a new root would receive files that belong in the old one.
         if target.parent != self._root:
             make_folder(target.parent)
+            inherit_owner(target.parent)
 
     def _path(self, path: str) -> Path:
         parts = path.split("/") if path else []
@@ -189,6 +193,7 @@ class OsDisk(OsFolder):
             raise ConfigError(
                 f"{self._root} is used by another process: stop it, or give this node a data directory of its own"
             ) from error
+        inherit_owner(self._root / _LOCK_NAME)
         # The open descriptor keeps other files from getting this inode number.
         self._lock_status = os.fstat(self._lock)
 
@@ -207,6 +212,7 @@ class OsDisk(OsFolder):
     def restamp(self) -> str:
         """Recreate the stamp file and return the new value of :meth:`stamp`."""
         recreate_stamp_file(str(self._path(STAMP_NAME)))
+        inherit_owner(self._path(STAMP_NAME))
         return self.stamp()
 
     def close(self) -> None:

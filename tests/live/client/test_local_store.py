@@ -1,20 +1,26 @@
 """``LocalStore`` with real processes that open it together, close it or die."""
 
 import asyncio
+import fcntl
 import os
+import shlex
+import shutil
 import signal
 import socket
 import stat
 import subprocess
 import sys
+from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 
 from kvbus import Client, ConfigError, KvbusError, LocalStore, Unauthorized
 from kvbus.local.folder import ClusterFolder
+from kvbus.local.process import python_executable
 from tests.live.local_cluster import run_kvbus
-from tests.live.polling import wait_for
+from tests.live.polling import poll, wait_for
 
 COUNTER = """
 import sys
@@ -30,7 +36,8 @@ def folder(tmp_path):
     yield tmp_path / "store"
     for listing in tmp_path.glob("*/cluster.json"):
         if (listing.parent / "n1").exists():
-            ClusterFolder(listing.parent).nodes()[0].kill()
+            for node in ClusterFolder(listing.parent).nodes():
+                node.kill()
 
 
 def node_of(folder):
@@ -152,3 +159,136 @@ def test_invalid_setting_is_refused_before_anything_is_created(folder):
     with pytest.raises(ConfigError, match=r"\[keyspaces.logs\] qouta"):
         LocalStore(folder, keyspaces={"logs": {"qouta": 1}})
     assert not folder.exists()
+
+
+def test_new_store_is_ignored_by_git_and_may_replace_a_placeholder(folder):
+    folder.mkdir()
+    (folder / ".gitkeep").touch()
+    assert count(folder) == 1
+    subprocess.run(["git", "init", "--quiet"], cwd=folder.parent, check=True)
+    assert subprocess.check_output(["git", "add", "--dry-run", "."], cwd=folder.parent) == b""
+    for path in folder.glob("[!.]*"):
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    assert count(folder) == 1
+
+
+def test_restored_copy_of_a_running_store_is_not_served_by_the_original_node(folder):
+    assert count(folder) == 1
+    assert run_kvbus("cluster", "up", "--dir", str(folder)).returncode == 0
+    saved = shutil.copytree(folder, folder.with_name("saved"))
+    assert count(folder) == 2
+    shutil.rmtree(folder)
+    saved.rename(folder)
+    assert count(folder) == 2
+
+
+def test_node_is_restarted_after_a_crash_but_not_after_a_command(folder):
+    with LocalStore(folder) as store, Client.from_url(store.url, key=store.key, retry_writes=True) as client:
+        node_of(folder).kill()
+        assert client.incr("count", deadline_ms=60_000) == 1
+        assert run_kvbus("cluster", "kill", "n1", "--dir", str(folder)).returncode == 0
+        store.client().close()
+        assert not poll(lambda: node_of(folder).pid, seconds=3, pause_seconds=0.1)
+
+
+def test_node_that_cannot_restart_gives_the_reason_and_returns_when_it_can(folder):
+    with LocalStore(folder) as store, store.client(deadline_ms=60_000, retry_writes=True) as client:
+        config = Path(node_of(folder).config)
+        text = config.read_text()
+        config.write_text(f"{text}[storage]\nengine = 'none'\n")
+        node_of(folder).kill()
+        with pytest.raises(KvbusError, match=r"the node has not started: .*engine"):
+            store.client()
+        config.write_text(text)
+        assert client.incr("count") == 1
+
+
+def test_store_whose_node_is_invisible_is_refused_and_left_untouched(folder, monkeypatch):
+    monkeypatch.setattr("kvbus.local.store_folder._EXIT_SECONDS", 0)
+    with LocalStore(folder):
+        listing = (folder / "cluster.json").read_bytes()
+        with monkeypatch.context() as other_container:
+            other_container.setattr("kvbus.local.folder.is_node", lambda pid, config: False)
+            with pytest.raises(ConfigError, match="another container"):
+                LocalStore(folder)
+        assert ((folder / "cluster.json").read_bytes(), count(folder)) == (listing, 1)
+
+
+def test_exclusive_locks_on_files_use_writable_descriptors_as_nfs_requires(folder, monkeypatch):
+    modes = set()
+
+    def flock(descriptor, operation):
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            modes.add(fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE)
+        fcntl.flock(descriptor, operation)
+
+    monkeypatch.setattr("kvbus.local.store_keeper.flock", flock)
+    with LocalStore(folder):
+        assert count(folder) == 1
+    assert modes == {os.O_RDWR}
+
+
+def test_serialised_copy_opens_clients_but_closes_nothing(folder):
+    with LocalStore(folder) as store:
+        descriptors = len(os.listdir("/dev/fd"))
+        deepcopy(store).close()
+        assert len(os.listdir("/dev/fd")) == descriptors
+        with deepcopy(store).client() as client:
+            assert client.incr("count") == 1
+
+
+def test_files_that_root_creates_belong_to_the_owner_of_the_store(folder):
+    folder.mkdir()
+    with suppress(PermissionError):
+        os.chown(folder, 65534, 65534)
+    owner = folder.stat().st_uid
+    for expected in (1, 2):
+        with LocalStore(folder) as store, store.client() as client:
+            assert client.incr("count") == expected
+            # A container may be killed at this point.
+            assert {path.lstat().st_uid for path in folder.rglob("*")} == {owner}
+        assert {path.lstat().st_uid for path in folder.rglob("*")} == {owner}
+
+
+def test_frozen_program_is_refused_unless_the_node_is_running(folder, monkeypatch):
+    def freeze():
+        monkeypatch.setattr(sys, "frozen", True, raising=False)
+        monkeypatch.setattr(sys, "executable", "/bin/false")
+
+    with LocalStore(folder):
+        freeze()
+        assert count(folder) == 1
+    with pytest.raises(ConfigError, match="needs a Python interpreter"):
+        LocalStore(folder.with_name("new"))
+    assert list(folder.with_name("new").iterdir()) == []
+
+
+def test_embedded_python_starts_the_interpreter_of_its_installation(monkeypatch):
+    expected = Path(sys.executable)
+    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
+    monkeypatch.setattr(sys, "orig_argv", [])
+    assert expected.samefile(python_executable())
+
+
+def test_store_that_a_command_has_grown_keeps_all_its_nodes(folder):
+    with LocalStore(folder):
+        assert run_kvbus("cluster", "add", "--dir", str(folder)).returncode == 0
+    assert [node.is_running() for node in ClusterFolder(folder).nodes()] == [True, True]
+    assert count(folder) == 1
+
+
+def test_advice_for_a_changed_setting_works_on_a_closed_store(folder):
+    assert count(folder) == 1
+    keyspaces = {"default": {"value_bytes": 50_000}}
+    with pytest.raises(ConfigError, match="value_bytes") as refusal:
+        LocalStore(folder, keyspaces=keyspaces)
+    for command in str(refusal.value).partition("run: ")[2].split(" && "):
+        assert run_kvbus(*shlex.split(command)[1:]).returncode == 0
+    assert count(folder, keyspaces=keyspaces) == 2
+
+
+def test_last_user_waits_until_deleted_values_have_left_the_disk(folder):
+    with LocalStore(folder) as store, store.client(deadline_ms=30_000) as client:
+        client.put_many({f"page/{number}": os.urandom(10_000) for number in range(800)}, raise_on_error=True)
+        client.delete_prefix("page/")
+    assert sum(path.stat().st_size for path in folder.rglob("*")) < 4_000_000

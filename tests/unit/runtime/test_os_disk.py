@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import pickle
 import resource
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -52,12 +52,12 @@ def test_closed_directory_can_be_opened_again(tmp_path: Path) -> None:
 def test_directory_that_has_replaced_the_locked_one_is_not_touched(tmp_path: Path, operation, is_in_worker) -> None:
     root = tmp_path / "replaced"
     with closing(OsDisk(root)) as old:
-        sent = pickle.dumps(old) if is_in_worker else None
+        user = copy(old) if is_in_worker else old
         shutil.rmtree(root)
         with closing(OsDisk(root)) as new:
             new.replace("file", b"new")
             with pytest.raises(FileNotFoundError, match="moved or deleted"):
-                operation(pickle.loads(sent) if sent else old)
+                operation(user)
             assert (sorted(os.listdir(root)), new.read("file")) == (["LOCK", "file"], b"new")
 
 

@@ -1,0 +1,31 @@
+"""The owner of the files that root creates in another user's directory.
+
+As in SQLite, that user gets the files, because one run with ``sudo`` would otherwise lock the user out.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from stat import S_ISDIR
+
+
+def inherit_owner(path: Path) -> None:
+    """If this process and ``path`` belong to root, give ``path`` to the owner of its directory."""
+    if os.geteuid():
+        return
+    # Root may lack the right to do this, as on NFS, and can still use the file. A node may also have removed it.
+    with suppress(OSError):
+        parent, own = path.parent.stat(), path.lstat()
+        # A second hard link could be any of root's files.
+        if parent.st_uid and not own.st_uid and (own.st_nlink == 1 or S_ISDIR(own.st_mode)):
+            os.lchown(path, parent.st_uid, parent.st_gid)
+
+
+def inherit_owners(folder: Path) -> None:
+    """Apply :func:`inherit_owner` to everything in ``folder``, from the top down."""
+    for parent, folders, files in os.walk(folder) if os.geteuid() == 0 else ():
+        folders[:] = [name for name in folders if name != "lost+found"]
+        for name in (*folders, *files):
+            inherit_owner(Path(parent, name))
