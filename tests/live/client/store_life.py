@@ -22,17 +22,29 @@ from tests.live.processes import command_line, is_alive, running_processes
 STEPS = 8
 PLACES = ("a", "b")
 USER = """
-import sqlite3, sys
+import os, pickle, shutil, sqlite3, sys
 from kvbus import LocalStore
-database = sqlite3.connect(sys.argv[2], isolation_level=None)
-database.execute("CREATE TABLE IF NOT EXISTS runs (id INTEGER PRIMARY KEY)")
-with LocalStore(sys.argv[1], keyspaces={"carts": {"mode": "ap"}}) as store:
-    with store.client(deadline_ms=30_000, retry_writes=True) as client:
-        while sys.stdin.readline():
-            count = client.incr("runs")
-            version = client.put(f"cart/{count}", "beer", keyspace="carts").ctx.hex()
-            carts = len(list(client.scan("cart/", keyspace="carts")))
-            print(database.execute("INSERT INTO runs DEFAULT VALUES").lastrowid, count, carts, version, flush=True)
+path, twin = sys.argv[1:]
+
+def open_both():
+    os.makedirs(twin, exist_ok=True)
+    database = sqlite3.connect(f"{twin}/file", isolation_level=None)
+    database.execute("CREATE TABLE IF NOT EXISTS runs (id INTEGER PRIMARY KEY)")
+    store = LocalStore(path, keyspaces={"carts": {"mode": "ap"}})
+    return database, store, store.client(deadline_ms=50_000, retry_writes=True)
+
+database, store, client = open_both()
+while command := sys.stdin.readline():
+    if command == "recreate\\n":
+        client.close(), shutil.rmtree(path), shutil.rmtree(twin)
+        database, store, client = open_both()
+    elif command == "pickle\\n":
+        pickle.loads(pickle.dumps(store)).close()
+    count = client.incr("runs")
+    version = client.put(f"cart/{count}", "beer", keyspace="carts").ctx.hex()
+    carts = len(list(client.scan("cart/", keyspace="carts")))
+    print(database.execute("INSERT INTO runs DEFAULT VALUES").lastrowid, count, carts, version, flush=True)
+client.close(), store.close()
 """
 
 
@@ -55,7 +67,8 @@ class Life:
                 if not self.store(place).exists():
                     place, other = other, place
                 actions = [self.open, self.copy, self.move, self.delete]
-                actions += [self.close, self.kill_user, self.kill_node] if self.users[place] else [self.open]
+                while_open = [self.close, self.kill_user, self.kill_node, self.recreate, self.pickle]
+                actions += while_open if self.users[place] else [self.open]
                 actions += [self.restore] * 2 * self.store("saved").exists() + [self.save]
                 action = self.random.choice(actions) if self.store(place).exists() else self.open
                 self.history.append(f"{action.__name__} {place}")
@@ -91,15 +104,14 @@ class Life:
 
     def open(self, place: str) -> None:
         store, twin = self.twins(place)
-        twin.mkdir(parents=True, exist_ok=True)
-        command, pipe = [sys.executable, "-c", USER, store, twin / "file"], subprocess.PIPE
+        command, pipe = [sys.executable, "-c", USER, store, twin], subprocess.PIPE
         self.users[place].append(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True))
         self.use(place)
         assert "no version number is given twice" not in (store / "n1/log").read_text(), "the start has waited"
 
-    def use(self, place: str) -> None:
+    def use(self, place: str, command: str = "") -> None:
         for user in self.users[place]:
-            print(file=user.stdin, flush=True)
+            print(command, file=user.stdin, flush=True)
             expected, count, carts, version = user.stdout.readline().split() or fail(user)
             assert count == carts == expected
             assert version not in self.versions
@@ -111,6 +123,15 @@ class Life:
 
     def end(self, user: subprocess.Popen) -> None:
         assert (user.communicate(), user.returncode) == (("", ""), 0)
+
+    def recreate(self, place: str) -> None:
+        """Let one user delete its open store and open the path again at once, as a notebook does."""
+        self.stranded += self.users[place][1:]
+        del self.users[place][1:]
+        self.use(place, "recreate")
+
+    def pickle(self, place: str) -> None:
+        self.use(place, "pickle")
 
     def kill_user(self, place: str) -> None:
         with self.users[place].pop(0) as user:
