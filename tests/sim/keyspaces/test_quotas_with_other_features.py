@@ -5,6 +5,7 @@ when a flood has been stopped. In the end, deleting the flood must let writes re
 """
 
 import asyncio
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -119,11 +120,13 @@ def size_on(cluster, name):
 
 def flood(cluster, client):
     """Store values until the quota refuses one, and then lower the quota, so that no compaction can make room."""
-    with pytest.raises(QuotaExceeded):  # noqa: PT012
-        for number in range(2 * QUOTA_BYTES // VALUE_BYTES):
-            client.put(f"flood/{number}", Random(number).randbytes(VALUE_BYTES))
+    flooded_bytes = 0
+    with suppress(QuotaExceeded):
+        while flooded_bytes < 2 * QUOTA_BYTES:
+            client.put(f"flood/{flooded_bytes}", Random(flooded_bytes).randbytes(VALUE_BYTES))
+            flooded_bytes += VALUE_BYTES
             cluster.sleep(0.1)
-    assert number * VALUE_BYTES > QUOTA_BYTES / 2
+    assert QUOTA_BYTES / 2 < flooded_bytes <= QUOTA_BYTES * 1.15
     client.admin("keyspace", {"name": "default", "quota_bytes": QUOTA_BYTES // 3})
     cluster.sleep(1)
 
