@@ -164,7 +164,7 @@ def _row(fields: Sequence[str], cells: Sequence[str]) -> Record:
         raise BadRecord("the row has no value; for an empty value, end the row with the separator")
     if _SCIENTIFIC_NOTATION.fullmatch(key := str(row.get("key"))):
         raise BadRecord(f"key {key} is a number that a spreadsheet has shortened; format that column as text")
-    return record_of(row)
+    return record_of(row, has_types=False)
 
 
 def table_rows(fields: Sequence[str], records: Iterable[Record]) -> str:

@@ -87,8 +87,10 @@ class Record(NamedTuple):
     info: DumpInfo | None = None
 
 
-def record_of(given: Mapping[str, object]) -> Record:
+def record_of(given: Mapping[str, object], *, has_types: bool = True) -> Record:
     """Build a record from its fields. Field names are case-insensitive.
+
+    Without ``has_types``, as in CSV, text may stand for a value of any type.
 
     Raises:
         BadRecord: A field is unknown, missing or invalid.
@@ -101,7 +103,7 @@ def record_of(given: Mapping[str, object]) -> Record:
     dumped_at_ms = None if fields.get(DUMPED_AT) is None else _whole_number(fields[DUMPED_AT], DUMPED_AT)
     info = None if fields.get(DUMP_INFO) is None else _dump_info(fields[DUMP_INFO])
     if "siblings" not in fields:
-        return Record(key, (_version(fields),), keyspace, dumped_at_ms, info)
+        return Record(key, (_version(fields, has_types),), keyspace, dumped_at_ms, info)
     siblings = fields["siblings"]
     if not isinstance(siblings, list) or not siblings or fields.keys() & {*_SIBLING, *COLLECTION_FIELDS}:
         raise BadRecord(
@@ -289,10 +291,10 @@ def _whole_number(given: object, name: str) -> int:
     return int(given)
 
 
-def _version(fields: Mapping[str, object]) -> Version:
+def _version(fields: Mapping[str, object], has_types: bool = True) -> Version:
     ttl_ms = fields.get("ttl_ms")
     value = _collection(fields) if "members" in fields or "fields" in fields else _data(fields, "value")
-    kind = StringVersion if type(fields.get("value")) is str else Version
+    kind = StringVersion if has_types and type(fields.get("value")) is str else Version
     return kind(value, None if ttl_ms is None else _parse_ttl(ttl_ms))
 
 
