@@ -16,7 +16,7 @@ from kvbus.client.collection.options import ACCEPTED_OPTIONS
 from kvbus.client.collection.prefixes import OpenedPrefixes
 from kvbus.client.failures import InvalidValue, Siblings
 from kvbus.client.replies import GetReply, ScanEntry
-from kvbus.client.values.hooks import Instance
+from kvbus.client.values.hooks import Hidden
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.errors import BadRequest, Unsupported
 
@@ -137,7 +137,7 @@ class View(Generic[T]):
         return self.codec.encode(key, value, previous)
 
     def decode(
-        self, key: Key, values: Sequence[bytes], ctx: bytes | None = None, hidden: list[Instance] | None = None
+        self, key: Key, values: Sequence[bytes], ctx: bytes | None = None, hidden: list[Hidden] | None = None
     ) -> T | None:
         if len(values) < 2:
             return self.codec.decode(key, values[0], hidden) if values else None
@@ -148,7 +148,7 @@ class View(Generic[T]):
                 f"{len(values)} siblings. The key is {key!r}. Pass merge=FUNCTION to collection(), or put a new value.",
             )
             raise error
-        return self._merge([self.codec.decode(key, value, hidden) for value in values])
+        return self._merge([self.codec.decode(key, value) for value in values])
 
     def item(self, entry: ScanEntry) -> Item[T]:
         key = self.keys.decode(entry.key)
@@ -225,7 +225,7 @@ class Modifier(Generic[T]):
         self._view, self._key, self._change = view, key, change
 
     def __call__(self, values: list[bytes]) -> bytes:
-        hidden: list[Instance] = []
+        hidden: list[Hidden] = []
         self.value = self._change(self._view.decode(self._key, values, hidden=hidden))
         stored = self._view.encode(self._key, self.value, values)
         return self._view.codec.keep_hidden(self.value, stored, hidden) if hidden else stored

@@ -1,7 +1,8 @@
 """Fields whose values a hook replaces: ``__post_init__``, ``model_post_init`` or a model's own ``__init__``.
 
 A hook may derive a field or only give it its first value, and no rule can tell which. The hook's value therefore wins
-in puts and reads, with a warning in the log. ``modify`` keeps a stored value that a change in place has hidden.
+in puts and reads, with a warning in the log. ``modify`` keeps a stored value that a change in place has hidden, as
+long as the field appears unchanged.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from contextlib import suppress
 from logging import getLogger
 from typing import Any, NamedTuple, cast
 
-from kvbus.client.values.comparison import Difference, is_equal
+from kvbus.client.values.comparison import Difference
 from kvbus.client.values.init_false import fields_filled_in_place, hooks_of, items_of, restore_fields
 from kvbus.client.values.pydantic_json import PydanticJson
 
@@ -21,11 +22,19 @@ _reported: set[tuple[type, str]] = set()
 
 
 class Instance(NamedTuple):
-    """A model or a dataclass inside a value, and fields of its JSON. In ``path``, None stands for any list index."""
+    """A model or a dataclass inside a value, and fields of its JSON. In ``path``, None stands for a position."""
 
     path: tuple[object, ...]
     record: object
     written: dict[str, object]
+
+
+class Hidden(NamedTuple):
+    """An instance that a read has returned. ``fields`` has the shown value and the stored JSON of each hidden field."""
+
+    path: tuple[object, ...]
+    record: object
+    fields: dict[str, tuple[object, object]]
 
 
 class Hooks:
@@ -49,7 +58,7 @@ class Hooks:
             if (type(record), name) in names and _state(record, name) not in untouched:
                 _report(type(record), name)
 
-    def check_read(self, value: object, stored: bytes, hidden: list[Instance] | None, *, reports: bool) -> None:
+    def check_read(self, value: object, stored: bytes, hidden: list[Hidden] | None, *, reports: bool) -> None:
         """Report the stored fields that hooks have replaced, and add to ``hidden`` those that ``modify`` must keep."""
         replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
         for instance, names in replaced if reports else ():
@@ -58,34 +67,43 @@ class Hooks:
         if hidden is not None and any(names for _, names in replaced):
             spares = self._walk(self.json.load(stored), json.loads(stored))
             for (instance, names), spare in zip(replaced, spares, strict=False):
-                in_place = fields_filled_in_place(self.json.schema, spare.record, spare.written) if names else ()
-                hidden.append(
-                    instance._replace(written={name: spare.written[name] for name in names if name in in_place})
-                )
+                shown = {name: _field(spare.record, name) for name in names if None not in instance.path}
+                in_place = fields_filled_in_place(self.json.schema, spare.record, spare.written) if shown else ()
+                fields = {name: (shown[name], spare.written[name]) for name in shown if name in in_place}
+                hidden.append(Hidden(instance.path, instance.record, fields))
 
-    def keep_hidden(self, value: object, stored: bytes, hidden: list[Instance]) -> bytes:
-        """Return the JSON ``stored`` of a modified value, with the fields that its read has hidden."""
-        loaded, written = self.json.load(stored), json.loads(stored)
-        changed = {each.field and each.field[1] for each in self.json.comparison.differences(value, loaded)}
-        # A validator that has changed other fields may have reordered the items of the JSON.
-        is_aligned = changed <= self.json.schema.fields_without_init
-        new = [*self._walk(value if is_aligned else loaded, written)]
-        old = {id(each.record): each for each in hidden}
-        matches = [old.pop(id(each.record), None) for each in new]
-        for instance, match in zip(new, matches, strict=True):
-            if match := match or next((old.pop(key) for key in old if _is_copy(instance, old[key])), None):
-                instance.written.update(match.written)
-        return json.dumps(written, ensure_ascii=False, separators=(",", ":")).encode()
+    def keep_hidden(self, value: object, stored: bytes, hidden: list[Hidden]) -> bytes:
+        """Return the JSON ``stored`` of a modified value, with each hidden field that is still as it was shown."""
+        written, kept = json.loads(stored), list[tuple[Instance, str, object, object]]()
+        by_id, by_path = {id(each.record): each for each in hidden}, {each.path: each for each in hidden}
+        for new in [*self._walk(value, written)]:
+            old = by_id.get(id(new.record)) or by_path.get(new.path)
+            if old and None not in new.path and type(old.record) is type(new.record):
+                for name, (shown, hidden_json) in old.fields.items():
+                    if name in new.written and self._are_same(shown, _field(new.record, name)):
+                        kept.append((new, name, shown, new.written[name]))
+                        new.written[name] = hidden_json
+        if not kept:
+            return stored
+        # The next read shows another value if the function has changed an input of a derived field.
+        read = {each.path: each.record for each in self._walk(self.json.load(_dump(written)), written)}
+        for new, name, shown, own_json in kept:
+            if not self._are_same(shown, _field(read.get(new.path), name)):
+                new.written[name] = own_json
+        return _dump(written)
+
+    def _are_same(self, one: object, other: object) -> bool:
+        return not (self.json.comparison.differences(one, other) or self.json.comparison.differences(other, one))
 
     def _replaced_fields(self, instance: Instance) -> Iterator[str]:
-        schema, differences, (_, record, written) = self.json.schema, self.json.comparison.differences, instance
+        schema, (_, record, written) = self.json.schema, instance
         for name, field in schema.records[record.__class__].fields.items():
             if field.get("init") is False and name in written and hooks_of(record, written):
                 # A stored field that is invalid has never been restored.
                 with suppress(Exception):
                     stored = schema.load_field(field, json.dumps(written[name]))
                     restore_fields(schema, stored, written[name])
-                    if differences(stored, getattr(record, name)) or differences(getattr(record, name), stored):
+                    if not self._are_same(stored, getattr(record, name)):
                         yield name
 
     def _walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
@@ -101,10 +119,8 @@ class Hooks:
                 yield from self._walk(part, cast("object", part_written), (*path, step))
 
 
-def _is_copy(new: Instance, old: Instance) -> bool:
-    """Return whether an object has taken the place of another. In a list, only an equal one has."""
-    is_same_place = new.path == old.path and type(new.record) is type(old.record)
-    return is_same_place and (None not in new.path or is_equal(new.record, old.record))
+def _dump(written: object) -> bytes:
+    return json.dumps(written, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def _field(record: object, name: str) -> object:

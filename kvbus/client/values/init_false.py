@@ -33,14 +33,14 @@ def restore_fields(schema: Schema, loaded: Any, written: object, *, derives: boo
 
 
 def items_of(loaded: object, written: object) -> Iterable[tuple[object, object, object]]:
-    """Return the key, the value and the JSON of each item of a mapping or a sequence. A sequence's keys are None."""
+    """Return the key, the value and the JSON of each item. The key is None if the item is matched by position."""
     if isinstance(written, list) and isinstance(loaded, Sequence):
         return zip(repeat(None), cast("Sequence[object]", loaded), cast("list[object]", written), strict=False)
     if isinstance(written, dict) and isinstance(loaded, Mapping):
         parts = cast("dict[str, object]", written)
         # The keys of a ``TypedDict`` may come in another order. Other keys keep their order, but may be converted.
         items = zip(cast("Mapping[Any, object]", loaded).items(), parts.values(), strict=False)
-        return ((key, item, parts.get(key, in_order)) for (key, item), in_order in items)
+        return ((key if key in parts else None, item, parts.get(key, in_order)) for (key, item), in_order in items)
     return ()
 
 

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar, cast
 from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.failures import InvalidValue
 from kvbus.client.values.comparison import Cause, Comparison, Difference
-from kvbus.client.values.hooks import Hooks, Instance
+from kvbus.client.values.hooks import Hidden, Hooks
 from kvbus.client.values.pydantic_json import PydanticJson
 from kvbus.client.values.schema import Schema
 from kvbus.errors import ConfigError
@@ -101,7 +101,7 @@ class JsonCodec(Generic[T]):
             )
         return stored
 
-    def decode(self, key: object, stored: bytes, hidden: list[Instance] | None = None) -> T:
+    def decode(self, key: object, stored: bytes, hidden: list[Hidden] | None = None) -> T:
         """Return the value that ``stored`` holds, or raise :class:`InvalidValue` with ``key``.
 
         ``hidden`` receives the stored fields that the value does not show, for :meth:`keep_hidden`.
@@ -122,7 +122,7 @@ class JsonCodec(Generic[T]):
         except Exception:
             return False
 
-    def keep_hidden(self, value: T, stored: bytes, hidden: list[Instance]) -> bytes:
+    def keep_hidden(self, value: T, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""
         return self._hooks.keep_hidden(value, stored, hidden) if self._hooks else stored
 

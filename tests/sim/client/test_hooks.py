@@ -134,23 +134,38 @@ def test_modify_keeps_the_stored_value_of_a_field_that_a_hook_fills_in_place(cli
     assert modified(client, Order, SHIPPED, lambda old: rename(old, item="é"), exact=exact) == SHIPPED | {"item": "é"}
 
 
-@pytest.mark.parametrize(
-    ("change", "expected"),
-    [
-        (lambda old: old[::-1], [PAID, SHIPPED]),
-        (lambda old: [Order("jam"), old[1]], [NEW, PAID]),
-        (lambda old: [changed(old[1], item="jam")], [PAID | {"item": "jam"}]),
-        (lambda old: [*deepcopy(old)[::-1], Order("jam")], [PAID, SHIPPED, NEW]),
-    ],
-)
-def test_a_hidden_field_follows_its_item_through_a_list(client, change, expected):
-    assert modified(client, list[Order], [SHIPPED, PAID], change) == expected
+def test_modify_stores_the_hooks_value_if_its_function_changes_the_field(client):
+    assert modified(client, Order, SHIPPED, lambda old: old.history.clear() or old)["history"] == ["created"]
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("demote", [changed, replace])
+@pytest.mark.parametrize("roles", [[], ["guest"]])
+def test_modify_does_not_keep_an_outdated_field_whose_input_has_changed(client, exact, demote, roles):
+    user = {"roles": ["admin"], "rights": ["act as admin", "revoked"]}
+    assert "revoked" not in modified(client, User, user, lambda old: demote(old, roles=roles), exact=exact)["rights"]
+
+
+def test_modify_keeps_no_hidden_field_of_an_item_that_only_its_position_identifies(client):
+    by_item = Annotated[list[Order], AfterValidator(lambda orders: sorted(orders, key=lambda each: each.item))]
+    by_key = Annotated[dict[int, Order], AfterValidator(lambda orders: dict(sorted(orders.items())))]
+    listed = modified(client, by_item, [SHIPPED, PAID], lambda old: old, exact=False)
+    numbered = modified(client, by_key, {"2": SHIPPED, "1": PAID}, lambda old: old, exact=False)
+    assert [each["history"] for each in (*listed, *numbered.values())] == [["created"]] * 4
+
+
+def test_modify_keeps_no_hidden_field_of_a_sibling(client):
+    for order in (SHIPPED, PAID):
+        client.put("v/a", json.dumps(order), ctx=b"")
+    client.collection("v/", Order, merge=lambda _: Order("jam")).modify("a", lambda old: old)
+    assert json.loads(client.get("v/a").value) == NEW
 
 
 def test_a_hidden_field_stays_with_its_key_and_follows_a_moved_item(client):
     stored = {"a": SHIPPED, "b": SHIPPED | {"history": ["created"]}, "c": PAID}
     result = modified(client, dict[str, Order], stored, lambda old: {"b": deepcopy(old["b"]), "d": old["c"]})
     assert result == {"b": stored["b"], "d": PAID}
+    assert modified(client, dict[str, Order], stored, lambda old: {"a": old["b"]}) == {"a": stored["b"]}
 
 
 def test_modify_updates_derived_fields(client):
