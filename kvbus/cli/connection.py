@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
@@ -67,13 +67,10 @@ class NodeView:
 
 
 _chosen_key: list[str | Path] = []
-_without_quorum: set[str] = set()
-"""The addresses that the command has left. It tries them last, because an isolated node shows none of its changes."""
 
 
-def begin_command(key: str | None) -> None:
-    """Reset the state of a command. ``key`` is the global option ``--key``, which overrides all other sources."""
-    _without_quorum.clear()
+def choose_key(key: str | None) -> None:
+    """Record the credentials file from the global ``--key`` option, which overrides all other sources."""
     _chosen_key[:] = [] if key is None else [key if is_inline(key) else Path(key)]
 
 
@@ -281,6 +278,14 @@ class ClusterConnection:
         """The members that have not left."""
         return [node for node in self.nodes if not node.is_gone]
 
+    def move_on(self) -> bool:
+        """Forget the node's view, and move to the next node that may have a quorum. Return False if there is none."""
+        from kvbus.cli.quorum_failover import FailoverClient
+
+        for cached in ("hello", "topology"):
+            vars(self).pop(cached, None)
+        return isinstance(self.client, FailoverClient) and self.client.move_on()
+
     def target(self, node: NodeView) -> Target:
         """Return the connection details of a member."""
         return Target(node.client, MemberId(str(self.hello["cluster"]), node.name, node.node_id), self.key)
@@ -351,14 +356,14 @@ def connected(
 ) -> Generator[ClusterConnection]:
     """Connect to the first address that responds. With ``direct`` routing, that node coordinates all requests.
 
-    If that node has no quorum for a CP request or an admin request, the command continues on the next address.
+    If that node has no quorum for a CP request, the command continues on the next address.
 
     Raises:
         Unreachable: No node listens at any of the addresses.
     """
     from kvbus.client import Unreachable
 
-    candidates = sorted(addresses(cluster), key=_without_quorum.__contains__)
+    candidates = addresses(cluster)
     expected = expected_members(cluster)
     for number, address in enumerate(candidates):
         if listens(address):
@@ -390,12 +395,5 @@ def _opened(
     with FailoverClient.from_url(url, routing=routing, expected=expected, key=key) as client:
         # With topology routing, the client chooses another node by itself.
         if routing == "direct" and len(candidates) > 1:
-            client.candidates = _listening(candidates)
+            client.candidates = filter(listens, candidates)
         yield ClusterConnection(client, keyspace, candidates[0], key)
-
-
-def _listening(candidates: Sequence[str]) -> Iterator[str]:
-    """Yield the addresses at which a node listens, and record each one when the caller asks for the next."""
-    for address in filter(listens, candidates):
-        yield address
-        _without_quorum.add(address)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from kvbus import __version__
-from kvbus.cli.connection import begin_command
+from kvbus.cli.connection import choose_key
 from kvbus.cli.error_handling import one_line_for_each_error, open_closed_streams
 from kvbus.cli.lazy_commands import LazyGroup
 from kvbus.system.platforms import require_posix
@@ -144,7 +144,7 @@ def common_options(
     ] = None,
 ) -> None:
     """Apply the options that are common to all commands."""
-    begin_command(key)
+    choose_key(key)
 
 
 def main() -> None:

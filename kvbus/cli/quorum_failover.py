@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from typing import Any, cast
 
 from kvbus.client import Client
@@ -10,20 +12,20 @@ from kvbus.client.api.operation import Operation
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.errors import ClientError, NoQuorum
 
-_PROBE_MS = 2000
+_PROBE_MS = 1000
 
 
 class FailoverClient(Client):
     """A client that repeats a request on a further node after a definite ``no_quorum``, and then stays there.
 
     A request to an AP keyspace is not repeated, because the user chooses its coordinator by the order of the addresses.
+    An admin request is not repeated, because its command has checked it against the first node's view of the cluster.
 
     Attributes:
-        candidates: The addresses to examine, each at most once, beginning with the client's own first one.
+        candidates: The addresses to examine, beginning with the client's own first one.
     """
 
-    candidates: Iterator[str] = iter(())
-    _reached: frozenset[object] = frozenset()
+    candidates: Iterable[str] = ()
     _successor: Client | None = None
 
     def close(self) -> None:
@@ -34,42 +36,58 @@ class FailoverClient(Client):
     def _run(self, operations: Sequence[Operation], *arguments: Any, **options: Any) -> None:
         Client._run(self._successor or self, operations, *arguments, **options)
         for each in operations:
-            while isinstance(each.outcome, NoQuorum) and each.outcome.definite and (successor := self._move_on(each)):
+            while self._may_repeat(each) and self.move_on():
                 attempt = Operation(each.kind, each.params, each.key, each.value, each.ctx)
-                successor._run([attempt])
+                Client._run(self._successor or self, [attempt])
                 each.outcome = attempt.outcome
 
-    def _move_on(self, refused: Operation) -> Client | None:
-        """Move to the next node that may serve an operation. Return its client, or None if the refusal is final."""
-        probe_ms = min(refused.params.deadline_ms, _PROBE_MS)
+    def move_on(self) -> bool:
+        """Send all further requests to the next node that may have a quorum. Return False if there is none."""
+        if (address := next(self._further_addresses, None)) is None:
+            return False
+        if self._successor is not None:
+            self._successor.close()
+        self._successor = Client(address, **self._client_settings.arguments())
+        return True
+
+    def _may_repeat(self, operation: Operation) -> bool:
+        outcome = operation.outcome
+        if not (isinstance(outcome, NoQuorum) and outcome.definite) or operation.kind.startswith("admin."):
+            return False
+        hello = self._first_hello
+        return hello is not None and not keyspace_capabilities(hello, operation.params.keyspace).uses_quorums
+
+    @cached_property
+    def _first_hello(self) -> Mapping[str, object] | None:
         try:
-            hello = self.hello(deadline_ms=probe_ms)
+            return self.hello(deadline_ms=_PROBE_MS)
         except ClientError:
             return None
-        if not refused.kind.startswith("admin.") and keyspace_capabilities(hello, refused.params.keyspace).uses_quorums:
-            return None
-        for address in self.candidates:
-            candidate = Client(address, **self._client_settings.arguments())
-            earlier = self._reached
-            self._reached |= _reached_members(candidate, hello, probe_ms)
+
+    @cached_property
+    def _further_addresses(self) -> Iterator[str]:
+        def probe(address: str) -> tuple[str, frozenset[object]]:
+            with Client(address, **self._client_settings.arguments()) as client:
+                return address, _reached_members(client, hello)
+
+        hello, reached = self._first_hello or {}, frozenset[object]()
+        with ThreadPoolExecutor() as pool:
+            probed = [*pool.map(probe, self.candidates)]
+        for address, members in probed:
             # The first node that responds is the one that has refused. A node that reaches no further member would
             # refuse too, possibly after a whole deadline.
-            if earlier and self._reached != earlier:
-                if self._successor is not None:
-                    self._successor.close()
-                self._successor = candidate
-                return candidate
-            candidate.close()
-        return None
+            if reached and members - reached:
+                yield address
+            reached |= members
 
 
-def _reached_members(client: Client, cluster: Mapping[str, object], deadline_ms: int) -> frozenset[object]:
+def _reached_members(client: Client, cluster: Mapping[str, object]) -> frozenset[object]:
     """Return the names of a client's node and of the members to which it has a working link.
 
     The result is empty if the node does not respond, or is not in the cluster of the ``hello`` reply ``cluster``.
     """
     try:
-        hello, topology = client.hello(deadline_ms=deadline_ms), client.topology(deadline_ms=deadline_ms)
+        hello, topology = client.hello(deadline_ms=_PROBE_MS), client.topology(deadline_ms=_PROBE_MS)
     except ClientError:
         return frozenset()
     if any(hello.get(name) != cluster.get(name) for name in ("cluster", "lineage")):

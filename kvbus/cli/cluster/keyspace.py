@@ -305,12 +305,19 @@ def _request_change(
 ) -> None:
     with report_errors(output), connected(cluster) as connection:
         _require_accepted(connection)
-        exists = name in connection.keyspaces
-        if is_new and exists:
-            raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
-        if not is_new and not exists:
-            raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
-        set_keyspace(connection, name, {key: value for key, value in settings.items() if value is not None})
+        # An isolated node has an outdated list of keyspaces, so the checks are repeated on each further node.
+        while True:
+            exists = name in connection.keyspaces
+            if is_new and exists:
+                raise BadRequest(f"keyspace {name} already exists; change it with kvbus keyspace set")
+            if not is_new and not exists:
+                raise BadRequest(f"there is no keyspace {name}; add it with kvbus keyspace add")
+            try:
+                set_keyspace(connection, name, {key: value for key, value in settings.items() if value is not None})
+                break
+            except NoQuorum as error:
+                if not (error.definite and connection.move_on()):
+                    raise
     text = f"added keyspace {name}; use it with --ks {name}" if is_new else f"updated keyspace {name}; see kvbus status"
     print_result(output, {"keyspace": name}, text)
 

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+from threading import Barrier
 
 import pytest
 
+from kvbus.cli import quorum_failover
 from kvbus.client import Client
 from tests.live.local_cluster import local_cluster, open_here, run_kvbus
 from tests.live.polling import wait_for
 
-SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
+SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n[keyspaces.old]\nmode = "ap"\n'
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +53,14 @@ def test_a_keyspace_is_added_through_the_majority(cluster):
         assert "carts" in client.hello()["keyspaces"]
 
 
+def test_a_keyspace_command_repeats_its_checks_on_the_majority(cluster):
+    assert kvbus(cluster.addresses[1:], "keyspace", "add", "orders").returncode == 0
+    added = kvbus(cluster.addresses, "keyspace", "add", "orders", "--conflicts", "newest")
+    assert "keyspace orders already exists" in added.stderr
+    assert kvbus(cluster.addresses[1:], "keyspace", "drop", "old", "--yes").returncode == 0
+    assert "there is no keyspace old" in kvbus(cluster.addresses, "keyspace", "set", "old", "--w", "1").stderr
+
+
 def test_an_ap_request_and_a_command_with_one_address_stay_on_the_isolated_node(cluster):
     assert json.loads(kvbus(cluster.addresses, "put", "cart", "beer", "-o", "json").stdout)["degraded"]
     assert "no_quorum" in kvbus(cluster.addresses, "put", "cart", "beer", "--w", "2").stderr
@@ -64,7 +74,15 @@ def test_a_request_does_not_move_to_another_cluster(cluster, tmp_path):
         assert kvbus([*addresses, cluster.addresses[1]], "get", "account", "--ks", "bank").stdout == "100"
 
 
-def test_a_membership_change_is_followed_on_the_node_that_has_accepted_it(cluster):
-    # The isolated node would still list itself as a member, so the command would wait in vain.
-    changed = kvbus(cluster.addresses, "leave", "n1", "--lost", "--force", "--timeout", "30", "-o", "json")
-    assert changed.returncode == 0, changed.stdout + changed.stderr
+def test_the_other_addresses_are_probed_together(cluster, monkeypatch):
+    together = Barrier(3, timeout=5)
+    monkeypatch.setattr(quorum_failover, "_reached_members", lambda *_: frozenset({together.wait()}))
+    with quorum_failover.FailoverClient(cluster.addresses[0]) as client:
+        client.candidates = cluster.addresses
+        assert client.move_on()
+
+
+@pytest.mark.parametrize("command", ["keyspace drop bank --yes", "leave n3 --lost --force --timeout 5"])
+def test_other_changes_of_the_cluster_stay_on_the_isolated_node(cluster, command):
+    refused = kvbus(cluster.addresses, *command.split())
+    assert refused.returncode == 4, refused.stdout + refused.stderr
