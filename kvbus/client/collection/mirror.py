@@ -29,7 +29,7 @@ class _Held(Generic[T]):
 
     value: T
     stored: Sequence[bytes]
-    needs_comparison: bool = True
+    needs_copy: bool | None = None
 
 
 class MirrorState(Mapping[Key, T]):
@@ -86,7 +86,7 @@ class MirrorState(Mapping[Key, T]):
         return f"{type(self).__name__}({ {key: held.value for key, held in self._values.copy().items()}!r})"
 
     def _new_value(self, key: Key, held: _Held[T]) -> T:
-        """Return an object that equals the held one, and that the caller may change without affecting other readers."""
+        """Return an object that the caller may change without affecting other readers."""
         if type(value := held.value) in _IMMUTABLE:
             return value
         try:
@@ -94,17 +94,15 @@ class MirrorState(Mapping[Key, T]):
         except InvalidValue:
             # A validator that reads the time may refuse a value that it has accepted before.
             return value
-        if not held.needs_comparison:
-            return decoded
-        if is_equal(value, decoded):
-            # If the JSON lacks a field, its default factory may give another value later, as ``date.today`` does.
-            held.needs_comparison = not self._decode.view.codec.is_stored_as(value, held.stored[0])
+        if held.needs_copy is None:
+            held.needs_copy = self._decode.view.codec.needs_copy(value, held.stored[0])
+        if not held.needs_copy or is_equal(value, decoded):
             return decoded
         with suppress(Exception):
             # A copy is unequal if the value refers to an object that only its identity describes, such as a service.
             if is_equal(copied := deepcopy(value), value):
                 return copied
-        held.needs_comparison = False
+        held.needs_copy = False
         return decoded
 
     def _current(self) -> dict[Key, _Held[T]]:

@@ -122,6 +122,20 @@ class JsonCodec(Generic[T]):
         except Exception:
             return False
 
+    def needs_copy(self, value: T, stored: bytes) -> bool:
+        """Return whether a copy of ``value`` is better than a new decode, in which a default factory would run again.
+
+        A private attribute may refer to a shared object, so a type that has one is never copied.
+        """
+        if not self._hooks or any(
+            getattr(kind, "__private_attributes__", None) for kind in self._hooks.json.schema.records
+        ):
+            return False
+        try:
+            return _lacks_field(json.loads(stored), json.loads(self._json.dump(value)))
+        except Exception:
+            return False
+
     def keep_hidden(self, value: T, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""
         return self._hooks.keep_hidden(value, stored, hidden) if self._hooks else stored
@@ -174,6 +188,12 @@ class _PlainJson:
 def _describe(error: Exception) -> str:
     """Name the class of an unusual error, because the text of a ``KeyError`` is only the key."""
     return str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
+
+
+def _lacks_field(stored: Any, complete: Any) -> bool:
+    if type(stored) is type(complete) is dict:
+        return any(name not in stored or _lacks_field(stored[name], part) for name, part in complete.items())
+    return type(stored) is type(complete) is list and any(map(_lacks_field, stored, complete))
 
 
 def _loses_float(value: object, stored: bytes) -> bool:

@@ -169,6 +169,32 @@ async def test_a_read_does_not_copy_the_service_to_which_a_value_refers(kvbus_cl
             assert routes["api"]._service is SERVICE
 
 
+async def test_a_read_does_not_copy_a_shared_private_attribute(kvbus_cluster):
+    cache = {}
+
+    class Cached(Rollout):
+        _cache = PrivateAttr(default_factory=lambda: cache)
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("flag/search", '[{"percents":[10]}]')
+        async with client.collection("flag/", list[Cached]).mirror() as flags:
+            assert flags["search"][0]._cache is cache
+
+
+@pytest.mark.parametrize("exclude", [True, False])
+async def test_a_read_derives_a_field_from_the_current_time(kvbus_cluster, exclude):
+    now = [1]
+
+    class Offer(BaseModel):
+        seen: Annotated[int, AfterValidator(lambda _: now[0])] = Field(exclude=exclude)
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("offer/tea", '{"seen": 0}')
+        async with client.collection("offer/", Offer).mirror() as offers:
+            now[0] = 2
+            assert offers["tea"].seen == 2
+
+
 async def test_reads_are_equal_although_a_default_factory_fills_a_missing_field(kvbus_cluster):
     async with kvbus_cluster.async_client(keyspace="shop") as client:
         await client.put("flag/search", '{"percents":[10]}')
