@@ -147,6 +147,7 @@ class View(Generic[T]):
             error.args = (
                 f"{len(values)} siblings. The key is {key!r}. Pass merge=FUNCTION to collection(), or put a new value.",
             )
+            error.add_note(f"The key is {key!r}. Give the collection a merge function, or put a new value.")
             raise error
         return self._merge([self.codec.decode(key, value) for value in values])
 
@@ -213,7 +214,7 @@ def skip_or_raise(error: InvalidValue | Siblings, skipped: tuple[type[InvalidVal
     if isinstance(error, InvalidValue):
         _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
     else:
-        _log.warning("skipped a key with %s", error)
+        _log.warning("skipped a key with siblings. %s", *error.__notes__)
 
 
 class Modifier(Generic[T]):

@@ -167,8 +167,9 @@ def test_siblings_raise_unless_the_collection_merges_them(client, prefix):
         client.put(f"{prefix}a", value, ctx=b"", keyspace="ap-keys")
     plain = client.collection(prefix, list[int], keyspace="ap-keys")
     for read in (lambda: plain.get("a"), plain.page, lambda: plain.modify("a", list)):
-        with pytest.raises(Siblings, match="The key is 'a'"):
+        with pytest.raises(Siblings, match="The key is 'a'") as raised:
             read()
+        assert "The key is 'a'" in raised.value.__notes__[0]
     merging = client.collection(
         prefix, list[int], keyspace="ap-keys", merge=lambda all_: sorted(each[0] for each in all_)
     )
