@@ -13,8 +13,8 @@ from contextlib import suppress
 from logging import getLogger
 from typing import Any, NamedTuple, cast
 
-from kvbus.client.values.comparison import Difference
-from kvbus.client.values.init_false import fields_filled_in_place, hooks_of, items_of, restore_fields
+from kvbus.client.values.comparison import Difference, is_equal
+from kvbus.client.values.init_false import fields_filled_in_place, items_of, restore_fields
 from kvbus.client.values.pydantic_json import PydanticJson
 
 _log = getLogger("kvbus.client")
@@ -48,10 +48,12 @@ class Hooks:
         fields = [each.field for each in changes if each.field and self.json.schema.has_hook]
         if not (names := {(type(record), name) for record, name in fields} - _reported):
             return
-        # The other changes are those of validators. If these need a hook, every change counts.
-        with suppress(Exception):
+        # The other changes are those of validators. If these need a hook, the two cannot be told apart.
+        try:
             by_hooks = self.json.comparison.differences(self.json.round_trip_without_hooks(value), loaded)
-            names &= {(type(each.field[0]), each.field[1]) for each in by_hooks if each.field}
+        except Exception:
+            return
+        names &= {(type(each.field[0]), each.field[1]) for each in by_hooks if each.field}
         shown = (each.record for old in previous if names for each in self._walk(self.json.load(old), json.loads(old)))
         untouched = {_state(record, name) for record in shown for kind, name in names if kind is type(record)}
         for record, name in fields:
@@ -60,6 +62,12 @@ class Hooks:
 
     def check_read(self, value: object, stored: bytes, hidden: list[Hidden] | None, *, reports: bool) -> None:
         """Report the stored fields that hooks have replaced, and add to ``hidden`` those that ``modify`` must keep."""
+        unreported = reports and self.json.schema.hooked_fields - _reported
+        if not (unreported or (hidden is not None and self.json.schema.hooked_fields)):
+            return
+        with suppress(Exception):
+            if self.json.dump(value) == stored:
+                return
         replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
         for instance, names in replaced if reports else ():
             for name in names:
@@ -98,7 +106,8 @@ class Hooks:
     def _replaced_fields(self, instance: Instance) -> Iterator[str]:
         schema, (_, record, written) = self.json.schema, instance
         for name, field in schema.records[record.__class__].fields.items():
-            if field.get("init") is False and name in written and hooks_of(record, written):
+            is_hooked = (record.__class__, name) in schema.hooked_fields
+            if is_hooked and name in written and not is_equal(_field(record, name), written[name]):
                 # A stored field that is invalid has never been restored.
                 with suppress(Exception):
                     stored = schema.load_field(field, json.dumps(written[name]))

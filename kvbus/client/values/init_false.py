@@ -53,7 +53,7 @@ def fields_filled_in_place(schema: Schema, spare: object, written: Mapping[str, 
     _set_fields(spare, defaults)
     # A hook need not be able to run twice.
     with suppress(Exception):
-        for hook in hooks_of(spare, written):
+        for hook in _hooks(spare, written):
             hook(spare)
     # A default that is the same object each time, such as 0, cannot be changed in place.
     return [
@@ -65,7 +65,7 @@ def fields_filled_in_place(schema: Schema, spare: object, written: Mapping[str, 
 
 def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mapping[str, object], derives: bool) -> bool:
     without_init = {name: field for name, field in record.fields.items() if field.get("init") is False}
-    hooks = hooks_of(loaded, written) if without_init and derives else []
+    hooks = _hooks(loaded, written) if without_init and derives else []
     has_changed, stored = False, dict[str, object]()
     for name, field in record.fields.items():
         if name in without_init and name in written and not (hooks and _has_left_default(loaded, name, field)):
@@ -92,7 +92,7 @@ def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mappin
     return has_changed or any(getattr(loaded, name, MISSING) is value for name, value in stored.items())
 
 
-def hooks_of(instance: Any, written: Mapping[str, object]) -> list[Callable[[Any], object]]:
+def _hooks(instance: Any, written: Mapping[str, object]) -> list[Callable[[Any], object]]:
     """Return the methods that complete a new instance: ``__post_init__``, and a pydantic dataclass's validators."""
     kind: Any = instance.__class__
     hooks: list[Callable[[Any], object]] = []

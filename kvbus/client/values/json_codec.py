@@ -111,16 +111,9 @@ class JsonCodec(Generic[T]):
         except Exception as error:
             self._json.check_type()
             raise InvalidValue(key, f"the stored value is not a valid {self._name}: {_describe(error)}") from error
-        if self._hooks and self._hooks.json.schema.fields_without_init and not self.is_stored_as(value, stored):
+        if self._hooks:
             self._hooks.check_read(value, stored, hidden, reports=self._exact)
         return value
-
-    def is_stored_as(self, value: T, stored: bytes) -> bool:
-        """Return whether ``stored`` is exactly the JSON of ``value``, so that it has every field as the value does."""
-        try:
-            return self._json.dump(value) == stored
-        except Exception:
-            return False
 
     def needs_copy(self, value: T, stored: bytes) -> bool:
         """Return whether a copy of ``value`` is better than a new decode, in which a default factory would run again.

@@ -43,6 +43,7 @@ class Schema:
         has_untyped_part: Whether the type accepts any JSON somewhere, as ``Any`` and a bare ``dict`` do.
         has_ambiguous_alias: Whether the alias of some field is the name of another field of the same class.
         fields_without_init: The names of the dataclass fields with ``init=False``.
+        hooked_fields: The class and the name of each such field whose class has a ``__post_init__``.
         has_iterable: Whether some part has the type ``Iterable``.
         has_hook: Whether some class has a ``__post_init__``, a ``model_post_init`` or its own ``__init__``.
     """
@@ -53,6 +54,7 @@ class Schema:
         self.enums: set[type] = set()
         self.excluded_keys: set[str] = set()
         self.fields_without_init: set[str] = set()
+        self.hooked_fields: set[tuple[type, str]] = set()
         self.has_untyped_part = self.has_ambiguous_alias = self.has_iterable = self.has_hook = False
         self._definitions: list[Node] = root.get("definitions", [])
         self._validators: dict[int, Callable[[str], object]] = {}
@@ -78,7 +80,9 @@ class Schema:
     def _add(self, root: Node) -> None:
         for node in nodes(root):
             if node["type"] in _RECORD_TYPES:
-                self.records.setdefault(node["cls"], _record(node))
+                fields = self.records.setdefault(node["cls"], _record(node)).fields
+                if node.get("post_init"):
+                    self.hooked_fields |= {(node["cls"], name) for name in fields if fields[name].get("init") is False}
                 self.has_hook |= any(map(node.get, HOOKS))
             elif node["type"] == "enum":
                 self.enums.add(node["cls"])

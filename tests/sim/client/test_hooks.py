@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 import pytest
-from pydantic import AfterValidator, BaseModel
+from pydantic import AfterValidator, BaseModel, PlainSerializer, PrivateAttr, model_validator
 
 from kvbus.client.values import hooks
 
@@ -110,6 +110,42 @@ def test_nothing_is_logged_if_only_a_validator_changes_the_value(client, logged)
     client.put("Basket/spaced", '{"distinct": [2, 1], "total": 3, "prices": [1, 2]}')
     assert client.collection("Basket/", Basket).get("spaced") == Basket([1, 2])
     assert logged() == []
+
+
+def test_a_private_attribute_is_not_taken_for_a_hook(client, logged):
+    class Coupon(BaseModel):
+        code: Annotated[str, AfterValidator(str.upper)]
+        _seen: list[str] = PrivateAttr(default_factory=list)
+
+        @model_validator(mode="after")
+        def note(self):
+            self._seen.append(self.code)
+            return self
+
+    client.collection("v/", Coupon).put("a", changed(Coupon(code="a"), code="b"))
+    assert logged() == []
+
+
+def test_a_read_runs_no_serializer_if_it_has_nothing_to_report(client, logged):
+    dumped = []
+
+    @dataclass
+    class Card:
+        number: Annotated[str, PlainSerializer(lambda text: dumped.append(text) or text)]
+        uses: int = field(init=False, default=0)
+
+    @dataclass
+    class ResetCard(Card):
+        def __post_init__(self):
+            self.uses = 1
+
+    client.put("v/a", '{"number":"1","uses":5}')
+    client.collection("v/", Card).get("a")
+    client.collection("v/", ResetCard, exact=False).get("a")
+    assert dumped == []
+    for _ in range(3):
+        client.collection("v/", ResetCard).get("a")
+    assert (dumped, logged()) == (["1"], ["ResetCard.uses"])
 
 
 def test_a_read_logs_that_a_hook_has_replaced_a_stored_value(client, logged):
