@@ -4,6 +4,9 @@ Transactions share such a key, so the key's queue does not order them. If one of
 caller's later transactions would overtake it, and could commit a marker before the data that it announces. They are
 therefore *held* until it is sent. A get is held until its caller's earlier transactions on its key have completed.
 
+Each transaction that waits for a key can cost those behind it a round trip, so a long series would miss its deadline.
+A transaction is therefore held only while few of its caller's transactions on the shared key are unsent.
+
 A held operation keeps its keys, but it delays no other caller on the shared one. It waits only for earlier operations,
 so there is no deadlock.
 """
@@ -12,9 +15,16 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from logging import getLogger
 
 from kvbus.client.api.operation import Operation
 
+_log = getLogger("kvbus.client")
+_MAX_UNSENT = 8
+_OVERTAKING = (
+    "more than %d transactions of one task or pipeline that check the same key are waiting, so they may commit out of "
+    "order; await a transaction, or end its pipeline, before you send one that must follow it"
+)
 _Line = tuple[object, str, bytes | None]
 """A caller, a keyspace and a checked key."""
 _Queues = dict[_Line, OrderedDict[Operation, None]]
@@ -34,13 +44,18 @@ class CallerOrder:
         # Both are in the order of the calls. No queue is empty, and none begins with a get.
         self._unsent: _Queues = {}
         self._incomplete: _Queues = {}
+        self._has_warned = False
 
-    def add_transaction(self, transaction: Operation, checked: Iterable[bytes]) -> None:
-        """Record a new transaction and the keys that it only checks."""
+    def add_transaction(self, transaction: Operation, checked: Iterable[bytes]) -> list[Operation]:
+        """Record a new transaction and the keys that it only checks. Return those that are no longer held."""
         self.lines[transaction] = [(transaction.caller, transaction.params.keyspace, key) for key in checked]
+        unheld: list[Operation] = []
         for line in self.lines[transaction]:
             for queues in (self._unsent, self._incomplete):
                 queues.setdefault(line, OrderedDict())[transaction] = None
+            if len(self._unsent[line]) == _MAX_UNSENT + 1:
+                unheld += self._unsent[line]
+        return self._release(unheld)
 
     def add_get(self, get: Operation) -> None:
         """Record a new get if a transaction of its caller checks its key."""
@@ -70,7 +85,13 @@ class CallerOrder:
     def _release(self, transactions: list[Operation]) -> list[Operation]:
         ready: list[Operation] = []
         for each in transactions:
-            if each in self.held and all(next(iter(self._unsent[line])) is each for line in self.lines[each]):
+            if each not in self.held:
+                continue
+            blocking = [queue for line in self.lines[each] if next(iter(queue := self._unsent[line])) is not each]
+            if all(len(queue) > _MAX_UNSENT for queue in blocking):
+                if blocking and not self._has_warned:
+                    self._has_warned = True
+                    _log.warning(_OVERTAKING, _MAX_UNSENT)
                 del self.held[each]
                 ready.append(each)
                 transactions += self._leave(self._unsent, each)

@@ -79,7 +79,7 @@ class KeyOrders:
                     keys, checked = self._keys[operation] = transaction_keys(params), checked_keys(params)
                     _, awaited = order.reserve(keys, operation, checked)
                     if has_lines := checked and operation.caller is not None:
-                        self._callers.add_transaction(operation, checked)
+                        ready += self._callers.add_transaction(operation, checked)
                     if awaited:
                         self._awaited[operation] = awaited
                     else:

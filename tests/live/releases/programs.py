@@ -138,6 +138,15 @@ def program_fenced_transactions_on_different_keys(cluster, record):
     run_each_way(cluster, record, "cp", program)
 
 
+def program_fenced_transactions_on_repeated_keys(cluster, record):
+    def program(other, tag):
+        fence = {f"{tag}owner": other.put(f"{tag}owner", "me").rev}
+        calls = [lambda c, item=number // 2: c.txn(expect=fence, put={f"{tag}{item}": "v"}) for number in range(40)]
+        return calls, lambda outcomes: all(is_rising(outcomes[at : at + 2]) for at in range(0, 40, 2))
+
+    run_each_way(cluster, record, "cp", program)
+
+
 @pytest.mark.parametrize("cluster", ["distant nodes", "witness"], indirect=True)
 def program_burst_with_retries_and_a_late_lost_reply(cluster, record):
     """The puts of one key need most of their deadline, and a reply is lost just after half of it."""
