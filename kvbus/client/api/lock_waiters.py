@@ -24,6 +24,8 @@ FIRST_POLL_SECONDS = 0.01
 STALL_SECONDS = 1.0
 """Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
 _SPARE_SHARE = 0.25
+_SHORT_TIMEOUT_SECONDS = 2.0
+"""A pause takes so much of a shorter timeout that the waiters behind it would time out."""
 
 
 class Wakeup(Protocol):
@@ -199,17 +201,23 @@ class WaitQueue:
         """Return the time after which ``waiter`` leaves no key to other clients, because its timeout is near.
 
         That is half of its timeout. However, the first waiter of a backlog is always late, so it still pauses after a
-        turn. The pauses during its wait use only a share of its time left, unless the turn has met a competitor or the
-        backlog times out anyway.
+        turn that has met a competitor. Only a pause can reveal a competitor, so a waiter with a long timeout also
+        spends a share of the backlog's spare time on pauses, or makes a whole pause if the backlog times out anyway.
         """
         halfway, waited_seconds = (waiter.joined_at + waiter.deadline) / 2, turn.released_at - waiter.joined_at
-        if waited_seconds <= 0:
+        is_short = waiter.deadline - waiter.joined_at < _SHORT_TIMEOUT_SECONDS
+        if waited_seconds <= 0 or (is_short and not turn.waited_seconds):
             return halfway
         seconds = poll_seconds(turn.held_seconds)
-        if not turn.waited_seconds and self._overloaded_at < turn.released_at - turn.held_seconds / 2:
+        if not is_short and len(self._waiters) > 1 and self._overloaded_at >= turn.released_at - turn.held_seconds / 2:
+            # The first waiter is always about to time out, so a pause that ended at its deadline would be too brief.
+            return max(halfway, turn.released_at + seconds)
+        if not turn.waited_seconds:
+            # The last waiter may have to wait for as long again as this one has waited.
+            deadline = min(waiter.deadline, next(reversed(self._waiters), waiter).deadline - waited_seconds)
             pauses = 1 + waited_seconds / turn.held_seconds
-            seconds = min(seconds, (waiter.deadline - turn.released_at) * _SPARE_SHARE / pauses)
-        return max(halfway, turn.released_at + seconds)
+            seconds = min(seconds, (deadline - turn.released_at) * _SPARE_SHARE / pauses)
+        return min(max(halfway, turn.released_at + seconds), waiter.deadline)
 
     def _first(self) -> Waiter | None:
         return next((waiter for waiter in self._waiters if not waiter.is_claiming), None)

@@ -243,3 +243,42 @@ async def test_shared_semaphores_keep_their_size_and_recover_through_random_faul
         await asyncio.sleep(10)
         await asyncio.wait_for(asyncio.gather(*map(work, limits)), 10)
     assert max(counts) == 3
+
+
+async def hold(client, seconds, timeout_ms):
+    """Return whether the lock was acquired in time."""
+    with suppress(LockTimeout):
+        async with new_lock(client, None, timeout_ms=timeout_ms):
+            await asyncio.sleep(seconds)
+            return True
+    return False
+
+
+async def test_a_waiter_takes_a_free_lock_at_its_timeout_instead_of_yielding(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client, kvbus_cluster.async_client() as other:
+        await client.get("{a}"), await other.get("{a}")
+        competitor = asyncio.create_task(hold(other, 0.05, None))
+        await asyncio.sleep(0.02)
+        async with new_lock(client, None):
+            waiter = asyncio.create_task(hold(client, 0, 960))
+            await asyncio.sleep(0.9)
+        assert [await competitor, await waiter] == [True, True]
+
+
+async def test_a_burst_without_a_competitor_meets_a_tight_timeout(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        await client.get("{a}")
+        assert all(await asyncio.gather(*(hold(client, 0.1, 4250) for _ in range(40))))
+
+
+async def test_a_missed_short_timeout_causes_no_further_ones_without_a_competitor(kvbus_cluster):
+    async def work():
+        return all([await hold(client, 0.02, 120) for _ in range(15)])
+
+    async with kvbus_cluster.async_client() as client:
+        async with new_lock(client, None):
+            await asyncio.sleep(0.7)
+            impatient = asyncio.create_task(hold(client, 0, 10))
+            workers = [asyncio.create_task(work()) for _ in range(4)]
+            assert not await impatient
+        assert await asyncio.gather(*workers) == [True] * 4
