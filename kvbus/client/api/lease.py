@@ -218,17 +218,17 @@ class Lease:
         raise LockTimeout(f"{self._name} was not acquired within {timeout_ms} ms: {reason}") from queue.failure
 
     def pass_on(self) -> LockState | None:
-        """Give this lease to the next waiter with equal settings if it has a request in flight. Return the new owner.
+        """Give this lease and its request in flight to the next waiter if their settings are equal. Return its owner.
 
         In an overload, the first waiter is also the next one to be cancelled. If its request were discarded or undone
         each time, nobody would get a key. The caller must exchange the leases of the two owners, and end its new one.
         """
-        if (waiter := self._waiter) is not None and (waiter.is_polling or waiter.is_claiming):
-            for heir in self._queue.behind(waiter):
-                other: Lease = heir.lease
-                if other._settings == self._settings and not other._written and other._owner is not None:
-                    waiter.joined_at, waiter.deadline, self._owner = heir.joined_at, heir.deadline, other._owner
-                    return other._owner()
+        waiter = self._waiter
+        if waiter is not None and (waiter.is_polling or waiter.is_claiming) and (heir := self._queue.behind(waiter)):
+            other: Lease = heir.lease
+            if other._settings == self._settings and not other._written and other._owner is not None:
+                waiter.joined_at, waiter.deadline, self._owner = heir.joined_at, heir.deadline, other._owner
+                return other._owner()
         return None
 
     def _attempt(self, waiter: Waiter, deadline: float, is_last: bool) -> Procedure[bool]:

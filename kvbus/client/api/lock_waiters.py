@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from itertools import dropwhile
 from math import inf
 from threading import RLock
@@ -99,10 +99,10 @@ class WaitQueue:
                 self._poll_at = -inf
             self._wake_first()
 
-    def behind(self, waiter: Waiter) -> Iterator[Waiter]:
-        """Yield the later waiters that have no request in flight. No other thread may use the queue meanwhile."""
+    def behind(self, waiter: Waiter) -> Waiter | None:
+        """Return the next waiter that has no request in flight. No other thread may use the queue meanwhile."""
         later = dropwhile(lambda each: each is not waiter, self._waiters)
-        return (each for each in later if not (each.is_polling or each.is_claiming))
+        return next((each for each in later if not (each.is_polling or each.is_claiming)), None)
 
     def due_at(self, waiter: Waiter, now: float) -> float:
         """Return the time at which ``waiter`` should claim a key or poll, unless it is woken before."""

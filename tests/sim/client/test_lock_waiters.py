@@ -282,3 +282,16 @@ async def test_a_missed_short_timeout_causes_no_further_ones_without_a_competito
             workers = [asyncio.create_task(work()) for _ in range(4)]
             assert not await impatient
         assert await asyncio.gather(*workers) == [True] * 4
+
+
+async def test_a_cancellation_keeps_the_order_of_waiters_with_different_arguments(kvbus_cluster):
+    async def wait(name, timeout_ms):
+        async with new_lock(client, None, timeout_ms=timeout_ms):
+            order.append(name)
+
+    async with kvbus_cluster.async_client() as client:
+        order, submit = [], client._call_order.submit
+        waiters = [asyncio.create_task(wait(*each)) for each in [("a", 5000), ("b", 8000), ("c", 5000)]]
+        client._call_order.submit = lambda each: (waiters[0].cancel(), submit(each))[1]
+        await asyncio.wait(waiters)
+    assert order == ["b", "c"]
