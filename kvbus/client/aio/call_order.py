@@ -55,6 +55,7 @@ class CallOrder:
         self.submit: Callable[[Operation], bool] = self._to_machine
         # The first item of each queue is the future of the current turn, or a transaction waiting for another key.
         self._queues: dict[KeyId, deque[asyncio.Future[None] | Operation]] = {}
+        machine.held_keys = self._queues
         self._held: dict[Operation, _Wait] = {}
         # The deferred operations of each key form a linked list, from the last one to the first.
         self._last_deferred: dict[KeyId, Operation] = {}

@@ -19,6 +19,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
 from kvbus.client.machine.batching import FRAME_KEYS, Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
+from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat
 from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.shared_writes import grouped, transaction_of
@@ -142,12 +143,18 @@ class RetryingMachine(ClientMachine):
         return not (is_late and self._is_healthy and self._is_queue_too_long(operation))
 
     def _is_queue_too_long(self, put: Operation) -> bool:
-        """Return whether one call after the other would leave an operation too little time to replace a lost reply."""
+        """Return whether one call after the other may leave an operation too little time to replace a lost reply.
+
+        The duration is known only for puts and the gets that they answer, so any other queue counts as too long.
+        """
         queue, needed_until = self._key_orders.queue_behind(put), self._time + FIRST_ATTEMPT_SECONDS
+        if queue and (put.params.keyspace, put.key) in self.held_keys:
+            return True
         for operation in chain((put,), queue) if queue else ():
-            # A put usually answers the gets behind it.
-            if operation.kind != "get":
+            if operation.kind == "put" and operation.params.options == put.params.options:
                 needed_until += self._call_seconds
+            elif operation.kind != "get" or not can_answer(put, operation):
+                return True
             if needed_until > operation.deadline:
                 return True
         return False

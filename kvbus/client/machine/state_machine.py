@@ -25,7 +25,7 @@ A *flush* turns the queued operations into frames, and a *sweep* fails the opera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from itertools import filterfalse, repeat
 from math import inf
@@ -212,6 +212,8 @@ class ClientMachine:
         self._requeued = 0
         self._delayed: list[Operation] = []
         self._key_orders = KeyOrders()
+        # The keyspaces and keys on which further calls may be waiting outside of the state machine.
+        self.held_keys: Container[tuple[str, bytes]] = ()
         self._in_flight: dict[int, _Request] = {}
         self._unanswered = UnansweredBytes()
         # The id of the latest increment request, by keyspace and key. A sweep removes the completed ones.
