@@ -29,16 +29,7 @@ from kvbus.core.ordering.per_key_order import KeyOrder
 from kvbus.core.transaction import TXN
 
 _OVERLAP = {name: spec.overlap for name, spec in OPERATIONS.items()}
-
-
-class _Order(KeyOrder[Operation]):
-    __slots__ = ()
-
-    def queue(self, key: bytes) -> Sequence[Operation]:
-        return self._queues.get(key, ())
-
-
-_UNUSED_ORDER = _Order()
+_UNUSED_ORDER = KeyOrder[Operation]()
 
 
 class KeyOrders:
@@ -50,7 +41,7 @@ class KeyOrders:
 
     def __init__(self) -> None:
         self.renewals: list[Operation] = []
-        self._orders: dict[str, _Order] = {}
+        self._orders: dict[str, KeyOrder[Operation]] = {}
         # The keys of each transaction, and those among them that it only checks.
         self._keys: dict[Operation, tuple[list[bytes], Container[bytes]]] = {}
         # The keys for which each waiting transaction is still queued.
@@ -67,7 +58,7 @@ class KeyOrders:
             if operation.params is not params:
                 params = operation.params
                 seconds = params.deadline_ms * 0.001
-                order = self._orders.get(params.keyspace) or self._orders.setdefault(params.keyspace, _Order())
+                order = self._orders.get(params.keyspace) or self._orders.setdefault(params.keyspace, KeyOrder())
                 in_flight = order.open
                 # Each renewal and each transaction has its own ``params`` object, so it always reaches these checks.
                 if not params.is_ordered:
@@ -122,7 +113,7 @@ class KeyOrders:
             self._begin_next(order, key, ready)
         return ready
 
-    def _begin_next(self, order: _Order, key: bytes, ready: list[Operation]) -> None:
+    def _begin_next(self, order: KeyOrder[Operation], key: bytes, ready: list[Operation]) -> None:
         """Take the operations that can start from the queue of ``key``, and append those that need no other key."""
         last: Operation | None = None
         while (following := order.next(key)) is not None and (

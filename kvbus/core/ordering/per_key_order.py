@@ -120,6 +120,10 @@ class KeyOrder(Generic[Item]):
         queue = self._queues.get(key)
         return queue[0] if queue else None
 
+    def queue(self, key: bytes) -> Sequence[Item]:
+        """Return the waiting operations on ``key``, in order."""
+        return self._queues.get(key, ())
+
     def admits_next(self, key: bytes) -> bool:
         """Return whether the first waiting operation on ``key`` may run beside those in flight."""
         item = self._queues[key][0]
