@@ -213,7 +213,7 @@ class ClientMachine:
         self._delayed: list[Operation] = []
         self._key_orders = KeyOrders()
         # The keyspaces and keys on which further calls may be waiting outside of the state machine.
-        self.held_keys: Container[tuple[str, bytes]] = ()
+        self.held_keys: Container[tuple[str, bytes | None]] = ()
         self._in_flight: dict[int, _Request] = {}
         self._unanswered = UnansweredBytes()
         # The id of the latest increment request, by keyspace and key. A sweep removes the completed ones.

@@ -202,7 +202,10 @@ def restore(monkeypatch):
     async def read_values(self, *arguments):
         return [value for each in self.manifest.objects for value in self.repository.read_page(each).values]
 
-    driver, connection = SimpleNamespace(run=survey), SimpleNamespace(hello={"limits": {"value_bytes": 1}})
+    driver, connection = (
+        SimpleNamespace(run=survey),
+        SimpleNamespace(hello={"cluster": "kv", "limits": {"value_bytes": 1}}),
+    )
     monkeypatch.setattr("kvbus.cli.backup.connections.open_driver", lambda *arguments: nullcontext(driver))
     monkeypatch.setattr(Restore, "run", read_values)
 
