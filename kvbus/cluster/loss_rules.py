@@ -105,7 +105,7 @@ class GroupEvidence:
         outcome = self._outcome(previous, kept, witnesses)
         # A group without keyspaces lacks no write that a client could miss. If it has no data left, it still waits for
         # its volumes, because they could not bring the other keyspaces' data back once the group had started again.
-        is_harmless = not has_keyspaces and (outcome is Outcome.INCOMPLETE or self._has_all_volumes(previous))
+        is_harmless = outcome is Outcome.INCOMPLETE and not has_keyspaces
         if outcome in (Outcome.LOST, Outcome.INCOMPLETE) and (is_harmless or self._consent() is not None):
             outcome = Outcome.ACCEPTED
         if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
@@ -165,12 +165,6 @@ class GroupEvidence:
             return False
         count = sum(each.last_index > 0 if node in witnesses else each.has_data for node, each in replicas.items())
         return 2 * count > self.size
-
-    def _has_all_volumes(self, loss: GroupLoss | None) -> bool:
-        """Return whether the group is lost, and no member still has the directory with which it was."""
-        if loss is None or loss.outcome is not Outcome.LOST:
-            return False
-        return not any(loss.directories.get(node) == report.directory_id for node, report in self.reports.items())
 
     def _lost_directories(self) -> dict[NodeIndex, str]:
         return {

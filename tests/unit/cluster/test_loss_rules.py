@@ -224,17 +224,8 @@ def test_group_without_keyspaces_waits_for_its_volumes_but_reports_no_missing_wr
     assert outcome([INTACT, EMPTIED, EMPTIED], has_keyspaces=False) is ACCEPTED
 
 
-@pytest.mark.parametrize(
-    ("previous", "has_keyspaces", "expected"),
-    [
-        (recorded(LOST, "abc"), False, ACCEPTED),
-        (recorded(LOST, "abc"), True, None),
-        (recorded(LOST, ["a", "b", "v2"]), False, None),
-        (recorded(ACCEPTED, "abc"), False, LOST),
-    ],
-)
-def test_unused_group_continues_when_its_volumes_are_back_without_entries(previous, has_keyspaces, expected):
-    assert outcome([EMPTIED] * 3, previous, has_keyspaces=has_keyspaces) is expected
+def test_unused_group_does_not_take_further_empty_directories_for_its_volumes():
+    assert outcome([EMPTIED] * 3, recorded(LOST, "abc"), has_keyspaces=False) is None
 
 
 # ── partitions without Raft groups ──
