@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass
 from logging import getLogger
 from typing import Generic, TypeVar, cast
@@ -29,7 +28,8 @@ class _Held(Generic[T]):
 
     value: T
     stored: Sequence[bytes]
-    needs_copy: bool | None = None
+    is_inspected: bool = False
+    with_defaults: bytes | None = None
 
 
 class MirrorState(Mapping[Key, T]):
@@ -94,15 +94,17 @@ class MirrorState(Mapping[Key, T]):
         except InvalidValue:
             # A validator that reads the time may refuse a value that it has accepted before.
             return value
-        if held.needs_copy is None:
-            held.needs_copy = self._decode.view.codec.needs_copy(value, held.stored[0])
-        if not held.needs_copy or is_equal(value, decoded):
+        if not held.is_inspected:
+            held.with_defaults = self._decode.view.codec.with_defaults(value, held.stored[0])
+            held.is_inspected = True
+        if held.with_defaults is None or is_equal(value, decoded):
             return decoded
-        with suppress(Exception):
-            # A copy is unequal if the value refers to an object that only its identity describes, such as a service.
-            if is_equal(copied := deepcopy(value), value):
-                return copied
-        held.needs_copy = False
+        # A default factory may have given a missing field another value, so later reads decode the first one.
+        completed, held.with_defaults = [held.with_defaults], None
+        with suppress(InvalidValue):
+            if is_equal(value, repeated := cast("T", self._decode.view.decode(key, completed))):
+                held.stored = completed
+                return repeated
         return decoded
 
     def _current(self) -> dict[Key, _Held[T]]:

@@ -115,19 +115,14 @@ class JsonCodec(Generic[T]):
             self._hooks.check_read(value, stored, hidden, reports=self._exact)
         return value
 
-    def needs_copy(self, value: T, stored: bytes) -> bool:
-        """Return whether a copy of ``value`` is better than a new decode, in which a default factory would run again.
-
-        A private attribute may refer to a shared object, so a type that has one is never copied.
-        """
-        if not self._hooks or any(
-            getattr(kind, "__private_attributes__", None) for kind in self._hooks.json.schema.records
-        ):
-            return False
+    def with_defaults(self, value: T, stored: bytes) -> bytes | None:
+        """Return ``stored`` with the values that its decoded ``value`` has for missing fields, or None if none is."""
         try:
-            return _lacks_field(json.loads(stored), json.loads(self._json.dump(value)))
+            fields = json.loads(stored)
+            has_added = self._hooks and _add_missing(fields, json.loads(self._json.dump(value)))
         except Exception:
-            return False
+            return None
+        return json.dumps(fields).encode() if has_added else None
 
     def keep_hidden(self, value: T, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""
@@ -183,10 +178,16 @@ def _describe(error: Exception) -> str:
     return str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
 
 
-def _lacks_field(stored: Any, complete: Any) -> bool:
-    if type(stored) is type(complete) is dict:
-        return any(name not in stored or _lacks_field(stored[name], part) for name, part in complete.items())
-    return type(stored) is type(complete) is list and any(map(_lacks_field, stored, complete))
+def _add_missing(stored: Any, complete: Any) -> bool:
+    """Add the fields that only ``complete`` has to ``stored``, and return whether there were any."""
+    if type(stored) is type(complete) is list:
+        return sum(map(_add_missing, stored, complete)) > 0
+    if not (type(stored) is type(complete) is dict):
+        return False
+    missing = {name: part for name, part in complete.items() if name not in stored}
+    nested = sum(_add_missing(part, complete.get(name)) for name, part in stored.items())
+    stored.update(missing)
+    return bool(missing or nested)
 
 
 def _loses_float(value: object, stored: bytes) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from contextlib import suppress
+from dataclasses import dataclass, field
 from threading import Lock
 from typing import Annotated
 from uuid import UUID, uuid4
@@ -224,3 +225,22 @@ async def test_each_read_of_a_value_that_cannot_be_copied_is_a_new_object(kvbus_
             limits["api"].rates.append(20)
             limits["api"].rates.append(30)
             assert limits["api"].rates == [10]
+
+
+async def test_a_missing_field_freezes_neither_a_derived_field_nor_a_shared_object(kvbus_cluster):
+    now, cache = [1], {}
+
+    @dataclass
+    class Offer:
+        seen: int
+        salt: UUID = field(default_factory=uuid4)
+
+        def __post_init__(self):
+            self.seen, self.cache = now[0], cache
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("offer/tea", '{"seen": 1}')
+        async with client.collection("offer/", Offer).mirror() as offers:
+            first, now[0] = offers["tea"], 2
+            assert (offers["tea"].seen, offers["tea"].salt) == (2, first.salt)
+            assert offers["tea"].cache is cache
