@@ -83,8 +83,11 @@ class Hooks:
     def keep_hidden(self, value: object, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return the JSON ``stored`` of a modified value, with each hidden field that is still as it was shown."""
         written, kept = json.loads(stored), list[tuple[Instance, str, object, object]]()
-        by_id, by_path = {id(each.record): each for each in hidden}, {each.path: each for each in hidden}
-        for new in [*self._walk(value, written)]:
+        instances = [*self._walk(value, written)]
+        by_id, surviving = {id(each.record): each for each in hidden}, {id(each.record) for each in instances}
+        # A record that has moved takes its fields along, so its successor at the old path is a new one.
+        by_path = {each.path: each for each in hidden if id(each.record) not in surviving}
+        for new in instances:
             old = by_id.get(id(new.record)) or by_path.get(new.path)
             if old and None not in new.path and type(old.record) is type(new.record):
                 for name, (shown, hidden_json) in old.fields.items():

@@ -204,6 +204,11 @@ def test_a_hidden_field_stays_with_its_key_and_follows_a_moved_item(client):
     assert modified(client, dict[str, Order], stored, lambda old: {"a": old["b"]}) == {"a": stored["b"]}
 
 
+def test_a_new_record_does_not_inherit_the_hidden_field_of_one_that_has_moved(client):
+    result = modified(client, dict[str, Order], {"a": PAID}, lambda old: {"b": old["a"], "a": deepcopy(old["a"])})
+    assert (result["b"], result["a"]["history"]) == (PAID, ["created"])
+
+
 def test_modify_updates_derived_fields(client):
     user = {"roles": ["admin"], "rights": ["act as admin"]}
     assert modified(client, User, user, lambda old: changed(old, roles=["guest"]))["rights"] == ["act as guest"]
