@@ -170,7 +170,8 @@ class WaitQueue:
     def record_timeout(self, waiter: Waiter, now: float) -> None:
         """Record that a waiter has not got a key in time."""
         with self._lock:
-            if len(self._waiters) > 1 and next(iter(self._waiters)) is waiter:
+            is_long = waiter.deadline - waiter.joined_at >= _SHORT_TIMEOUT_SECONDS
+            if is_long and len(self._waiters) > 1 and next(iter(self._waiters)) is waiter:
                 self._overloaded_at = now
 
     def begin_turn(self, key: bytes) -> LockTurn:

@@ -47,3 +47,16 @@ async def test_lock_without_a_reference_warns_once_and_stays_held(kvbus_cluster,
         assert (await client.get("dropped")).value
     (message,) = caplog.messages
     assert message.startswith("lock 'dropped' can no longer be released")
+
+
+async def test_one_missed_short_timeout_does_not_keep_the_next_waiter_from_a_free_lock(kvbus_cluster):
+    async def use(after_seconds, timeout_ms, held_seconds=0.01):
+        await asyncio.sleep(after_seconds)
+        async with client.lock("export", ttl_ms=30_000, timeout_ms=timeout_ms):
+            await asyncio.sleep(held_seconds)
+
+    async with kvbus_cluster.async_client(keyspace="locks") as client:
+        await client.get("export")
+        uses = use(0, None, 3), use(1.05, 500), use(1.1, 2100), use(1.2, None)
+        errors = await asyncio.gather(*uses, return_exceptions=True)
+    assert [error is not None for error in errors] == [False, True, False, False]
