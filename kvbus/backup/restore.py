@@ -68,8 +68,8 @@ class Restore:
         warn: Receives each warning for the user.
         track_progress: Receives the name of a phase and its unit, and yields a ``progress(done, total)`` callback.
         confirm_deletions: If it is set, the restore also deletes the selected keys that the backup lacks, after all
-            writes or as soon as a quota refuses one. The function receives their number in each keyspace before
-            anything changes, and may raise an error.
+            writes. Without a prefix, it deletes them as soon as a quota refuses a write. The function receives their
+            number in each keyspace before anything changes, and may raise an error.
     """
 
     repository: Repository
@@ -300,6 +300,8 @@ class Restore:
             if all(each.prefix.startswith(self.prefix) for each in markers.get(target.name, ()))
         ]
         pages, marker = self._pages(), self._marker
+        # Keys outside a prefix may be what exceeds the quota, and no delete would then let the writes succeed.
+        can_make_room = extra_keys is not None and not self.prefix
         deleting, has_room = asyncio.Lock(), set[str]()
 
         async def make_room(name: str) -> None:
@@ -318,12 +320,12 @@ class Restore:
                 from_typed=each.backup.typed,
                 into_typed=_is_typed(each, survey),
                 clock=self.clock,
-                make_room=partial(make_room, each.name),
+                make_room=partial(make_room, each.name) if can_make_room else None,
             )
             for each in self.targets
         }
         unmarked = [name for name in names if not (marker.is_merge and markers.get(name))]
-        encoded = marker.encode(is_exact=extra_keys is not None)
+        encoded = marker.encode(is_exact=can_make_room)
         await with_retries([partial(client.put, MARKER_KEY, encoded, keyspace=name) for name in unmarked])
         with self.track_progress(f"restoring {self.manifest.name} of {self.manifest.cluster}", "objects") as progress:
 

@@ -30,7 +30,7 @@ class Marker(NamedTuple):
     is_merge: bool = False
 
     def encode(self, *, is_exact: bool = False) -> bytes:
-        """Return the value to store. ``is_exact`` means that the restore has ``--exact``."""
+        """Return the value to store. ``is_exact`` means that the restore has ``--exact`` and no prefix."""
         fields = {"backup": self.backup, "keyspaces": self.keyspaces, "prefix": self.prefix.hex()}
         flags = {name: True for name, is_set in (("merge", self.is_merge), ("exact", is_exact)) if is_set}
         return json.dumps(fields | flags).encode()

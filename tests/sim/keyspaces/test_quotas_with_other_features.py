@@ -103,10 +103,13 @@ def restore(cluster, client):
     client.put("good", "1")
     saved = SavedKeyspace(cluster.world)
     client.delete("good")
+    client.put("gone", "1")
     yield
     with pytest.raises(QuotaExceeded):
         saved.restore()
-    assert client.get(MARKER_KEY).value is None
+    with pytest.raises(QuotaExceeded):
+        saved.restore(prefix=b"go", confirm_deletions=lambda counts: None)
+    assert (client.get(MARKER_KEY).value, client.get("gone").value) == (None, b"1")
     markers = []
     saved.client.before["delete"] = lambda: markers.extend(client.get(MARKER_KEY).values)
     saved.restore(confirm_deletions=lambda counts: None)
