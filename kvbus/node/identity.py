@@ -19,10 +19,15 @@ above every incarnation that may have been used. The copy can compute that incar
 incarnation that is 256 or more intervals ahead of the clock. A start that would exceed this limit waits for the next
 15-second interval. The first start of a copy always waits.
 
-A node that has never had a peer does not wait, because a script may start the node of a ``LocalStore`` every second.
-Its incarnation passes the limit, but its version epochs do not: it takes them from the limit's block, at an offset that
-grows with the time within the interval. They are therefore above those of every earlier start, also of another copy.
-If the node later gains peers, they treat its incarnation like one that a wrong clock has put ahead.
+A node that has never had a peer does not wait at the limit, because a script may start the node of a ``LocalStore``
+every second. Its incarnation passes the limit without bound. It takes its version epochs from the limit's block, at an
+offset that grows with the time within the interval, so they are above those of every start that stayed within the
+limit, also of another copy. If the clock was set back by less than an interval, the node waits for one interval.
+
+Such a node takes its epochs from its incarnation again when it has gained a peer, when the clock was set back further,
+or when it is a copy whose stored incarnation is above the limit. It is then like a node that a wrong clock has put
+ahead. Another copy may afterwards issue lower epochs, and refuse the contexts of that node until the client reads the
+key again. The random offset of each start still keeps their version numbers apart.
 
 A lost directory can be ahead of the clock, for example because it was a copy. The directory that replaces it learns
 this from the hello of a peer, stores the next incarnation and restarts. The lost directory may also have had starts
@@ -279,9 +284,15 @@ class IdentityFile:
         limit = clock_incarnation + MAX_INCARNATIONS_AHEAD
         # The upper half of the block stays free for the epochs of a long run.
         clock_epoch = (limit << _EPOCH_BITS) + (past_ms << _EPOCH_BITS - 1) // _INTERVAL_MS
-        is_clock_set_back = clock_epoch <= (identity.first_epoch or (identity.incarnation + 1 << _EPOCH_BITS) - 1)
         has_had_peers = identity.joined or identity.min_incarnation > 0 or not is_alone
-        if started.incarnation >= limit and not (has_had_peers or is_clock_set_back):
+        # The original of such a copy may have gone on to take its epochs from its incarnation.
+        is_copy_above_limit = identity.stamp != self._disk.stamp() and identity.incarnation > limit
+        may_use_clock = started.incarnation >= limit and not (has_had_peers or is_copy_above_limit)
+        if may_use_clock and 0 <= identity.first_epoch - clock_epoch < 1 << _EPOCH_BITS:
+            logger.warning("waiting %.0f s, so that no version number is given twice", INCARNATION_SECONDS)
+            wait(INCARNATION_SECONDS)
+            clock_epoch += 1 << _EPOCH_BITS
+        if may_use_clock and clock_epoch > (identity.first_epoch or (identity.incarnation + 1 << _EPOCH_BITS) - 1):
             started = replace(started, first_epoch=clock_epoch)
         elif started.incarnation == limit:
             # Wait only if the incarnation is exactly at the limit. If it is further ahead, the clock was set back, and

@@ -159,7 +159,7 @@ class ModeContext:
     may_vote: Callable[[int, Remains], bool] = lambda group, remains: True
     """Returns whether a Raft replica may take part in an election, which it may not while data could be lost."""
     first_epoch: int = 0
-    """If it is not 0, the first version epoch of this start, which then does not follow from ``incarnation``.
+    """If it is not 0, the lowest version epoch of this start, which then does not follow from ``incarnation``.
 
     It is set if a node that has never had a peer starts from a copy, or more than four times a minute.
     """
