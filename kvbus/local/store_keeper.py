@@ -181,6 +181,8 @@ class _Keeper:
 
 def main() -> None:
     """Run the node until the store has no user."""
+    # The node would inherit the signals that the program has blocked, and miss the one that stops it.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     folder_lock = int(sys.argv[3])
     keeper = _Keeper(Path(sys.argv[1]), sys.argv[2], folder_lock)
     signal.signal(signal.SIGTERM, lambda number, frame: keeper.terminate())

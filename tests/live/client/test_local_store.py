@@ -225,7 +225,16 @@ def test_exclusive_locks_on_files_use_writable_descriptors_as_nfs_requires(folde
     monkeypatch.setattr("kvbus.local.store_keeper.flock", flock)
     with LocalStore(folder):
         assert count(folder) == 1
-    assert modes == {os.O_RDWR}
+    assert modes == {os.O_RDWR if is_nfs else os.O_RDONLY}
+
+
+def test_node_stops_cleanly_although_the_program_blocks_its_signal(folder):
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+    try:
+        assert count(folder) == 1
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+    assert "stopped" in node_of(folder).log.read_text().splitlines()[-1]
 
 
 def test_serialised_copy_opens_clients_but_closes_nothing(folder):
