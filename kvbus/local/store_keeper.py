@@ -17,6 +17,7 @@ that opens the store can never leave a node without a keeper. It imports little,
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
@@ -56,19 +57,21 @@ def start_keeper(folder: Path, name: str, folder_lock: int) -> subprocess.Popen[
         )
 
 
-def is_held(name: str, folder: int) -> bool:
+def is_held(name: str, folder: int, flags: int = os.O_RDONLY) -> bool:
     """Return whether a process holds a lock on the entry ``name`` of the directory with the descriptor ``folder``."""
     try:
-        # On NFS, an exclusive lock needs a file that is open for writing.
-        descriptor = os.open(name, os.O_RDWR, dir_fd=folder)
-    except (IsADirectoryError, PermissionError):
-        descriptor = os.open(name, os.O_RDONLY, dir_fd=folder)
+        descriptor = os.open(name, flags, dir_fd=folder)
     except FileNotFoundError:
         return False
     try:
         return not _try_lock(descriptor)
+    except OSError as error:
+        if error.errno != errno.EBADF or flags == os.O_RDWR:
+            raise
     finally:
         os.close(descriptor)
+    # On NFS, an exclusive lock needs a file that is open for writing.
+    return is_held(name, folder, os.O_RDWR)
 
 
 def is_at(path: Path, descriptor: int) -> bool:

@@ -1,6 +1,7 @@
 """``LocalStore`` with real processes that open it together, close it or die."""
 
 import asyncio
+import errno
 import fcntl
 import os
 import shlex
@@ -214,12 +215,16 @@ def test_store_whose_node_is_invisible_is_refused_and_left_untouched(folder, mon
         assert ((folder / "cluster.json").read_bytes(), count(folder)) == (listing, 1)
 
 
-def test_exclusive_locks_on_files_use_writable_descriptors_as_nfs_requires(folder, monkeypatch):
+@pytest.mark.parametrize("is_nfs", [False, True])
+def test_locks_on_files_use_writable_descriptors_only_where_nfs_requires_them(folder, monkeypatch, is_nfs):
     modes = set()
 
     def flock(descriptor, operation):
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
-            modes.add(fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE)
+            mode = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+            if is_nfs and mode == os.O_RDONLY:
+                raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            modes.add(mode)
         fcntl.flock(descriptor, operation)
 
     monkeypatch.setattr("kvbus.local.store_keeper.flock", flock)
