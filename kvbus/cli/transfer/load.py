@@ -225,7 +225,8 @@ def load(
             records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
             for notice in (*revisions.notices, *writer.dumps.notices(connection.keyspaces, keyspace, records_read)):
                 print_stderr(f"kvbus: {notice}")
-    if tally.misread:
+    # A dump holds the stored bytes, so none of its values has lost its quotes.
+    if tally.misread and not writer.dumps.keyspaces:
         print_stderr(
             f"kvbus: values that a collection cannot read, or reads as another type: {tally.misread:,}; a string is "
             r'stored without its quotes, so include them ("\"dark\"" in JSON, """dark""" in CSV), '

@@ -65,6 +65,13 @@ def test_values_that_a_collection_would_misread_are_counted(unharmed_cluster, tm
     assert re.findall(r"as another type: (\d+)", done.stderr) == [str(count)] * (count > 0)
 
 
+def test_values_of_a_dump_are_not_reported_as_misread(unharmed_cluster, tmp_path):
+    with Client(unharmed_cluster.addresses) as client:
+        client.put("dumped-json/count", "42")
+    (file := tmp_path / "dump.jsonl").write_text(run_on(unharmed_cluster, "dump", "dumped-json/").stdout)
+    assert "another type" not in run_on(unharmed_cluster, "load", str(file), "--collection", "reloaded/").stderr
+
+
 def test_repeated_keys_are_reported(unharmed_cluster, tmp_path):
     file = tmp_path / "parts.csv"
     file.write_text("key,value\nshelf-1,bolt\nshelf-2,nut\nshelf-1,washer\n")
