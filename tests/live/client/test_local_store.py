@@ -296,7 +296,9 @@ def test_advice_for_a_changed_setting_works_on_a_closed_store(folder):
     keyspaces = {"default": {"value_bytes": 50_000}}
     with pytest.raises(ConfigError, match="value_bytes") as refusal:
         LocalStore(folder, keyspaces=keyspaces)
-    for command in str(refusal.value).partition("run: ")[2].split(" && "):
+    change, _, stop = str(refusal.value).partition("run: ")[2].partition("; ")
+    assert stop.startswith("kvbus cluster down")
+    for command in (*change.split(" && "), stop):
         assert run_kvbus(*shlex.split(command)[1:]).returncode == 0
     assert count(folder, keyspaces=keyspaces) == 2
 
