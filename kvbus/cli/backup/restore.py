@@ -232,7 +232,7 @@ async def _stored_prefix(
 def _confirm(manifest: Manifest, target: str, survey: Survey, is_confirmed: bool, deletions: Mapping[str, int]) -> None:
     """Print how many keys ``--exact`` will delete in the cluster ``target``, and ask on a terminal."""
     print_stderr(f"backup {manifest.name} of cluster {manifest.cluster}, {_summary(manifest)}")
-    is_own = any(node_id in survey.node_ids for node_id in manifest.node_ids)
+    is_own = not manifest.node_ids or any(node_id in survey.node_ids for node_id in manifest.node_ids)
     print_stderr(f"the target is cluster {target}{'' if is_own else ', and the backup was taken from another cluster'}")
     for keyspace, count in deletions.items():
         print_stderr(f"{keyspace}: {count:,} key{'s' * (count != 1)} that the backup lacks will be deleted")

@@ -4,12 +4,14 @@ import json
 from dataclasses import replace
 from hashlib import sha256
 from itertools import permutations
+from types import SimpleNamespace
 
 import pytest
 
 from kvbus.backup.catalog import Catalog
 from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
 from kvbus.backup.targets import Target, with_overlapping_quorums
+from kvbus.cli.backup.restore import _confirm
 
 NOW_MS = 1_000_000
 
@@ -259,3 +261,9 @@ def test_a_loss_in_another_cluster_names_no_backup():
 
 def test_a_manifest_keeps_its_loss_epoch():
     assert Manifest.decode(after_loss(7, backup(1)).encode()).loss_epoch == 7
+
+
+@pytest.mark.parametrize(("nodes", "is_foreign"), [("abc", False), ("", False), ("xyz", True)])
+def test_exact_restore_calls_a_backup_foreign_only_if_its_node_ids_show_that(capsys, nodes, is_foreign):
+    _confirm(backup(1, nodes), "kv", SimpleNamespace(node_ids=tuple("abc")), True, {})
+    assert ("another cluster" in capsys.readouterr().err) == is_foreign
