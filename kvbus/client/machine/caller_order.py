@@ -20,7 +20,8 @@ from logging import getLogger
 from kvbus.client.api.operation import Operation
 
 _log = getLogger("kvbus.client")
-_MAX_UNSENT = 8
+SHORT_SERIES = 8
+"""The number of waiting operations that can afford a round trip each."""
 _OVERTAKING = (
     "more than %d transactions of one task or pipeline that check the same key are waiting, so they may commit out of "
     "order; await a transaction, or end its pipeline, before you send one that must follow it"
@@ -53,7 +54,7 @@ class CallerOrder:
         for line in self.lines[transaction]:
             for queues in (self._unsent, self._incomplete):
                 queues.setdefault(line, OrderedDict())[transaction] = None
-            if len(self._unsent[line]) == _MAX_UNSENT + 1:
+            if len(self._unsent[line]) == SHORT_SERIES + 1:
                 unheld += self._unsent[line]
         return self._release(unheld)
 
@@ -88,10 +89,10 @@ class CallerOrder:
             if each not in self.held:
                 continue
             blocking = [queue for line in self.lines[each] if next(iter(queue := self._unsent[line])) is not each]
-            if all(len(queue) > _MAX_UNSENT for queue in blocking):
+            if all(len(queue) > SHORT_SERIES for queue in blocking):
                 if blocking and not self._has_warned:
                     self._has_warned = True
-                    _log.warning(_OVERTAKING, _MAX_UNSENT)
+                    _log.warning(_OVERTAKING, SHORT_SERIES)
                 del self.held[each]
                 ready.append(each)
                 transactions += self._leave(self._unsent, each)

@@ -21,7 +21,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import checked_keys, transaction_keys
 from kvbus.client.machine.batching import DEADLINE_SHARE, Frame
-from kvbus.client.machine.caller_order import CallerOrder
+from kvbus.client.machine.caller_order import SHORT_SERIES, CallerOrder
 from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.timeouts import is_past_halfway
 from kvbus.core.operations import OPERATIONS
@@ -130,7 +130,9 @@ class KeyOrders:
     def add_queued_puts(self, frame: Frame, batch_keys: int, *, takes_gets: bool) -> None:
         """Add to a frame of puts the queued puts that directly follow its own on the same keys, until it is full.
 
-        If ``takes_gets``, the frame also takes the gets that its puts can answer.
+        If ``takes_gets``, the frame also takes the gets that its puts can answer. If the puts have an unknown outcome,
+        such a get fails when a later put of its own caller is among them. That put therefore stays behind, unless the
+        queue is too long to afford a round trip for each put.
         """
         first = frame.operations[0]
         order = self._orders[first.params.keyspace]
@@ -139,12 +141,17 @@ class KeyOrders:
         latest = first.deadline + first.params.deadline_ms * (0.001 * DEADLINE_SHARE)
         for put in [each for each in frame.operations if order.next(each.key or b"") is not None]:
             key, last = put.key or b"", put
+            readers: set[object] = set()
+            is_short = len(order.queue(key)) <= SHORT_SERIES
             while (following := order.next(key)) is not None and not following.alone and following.deadline <= latest:
                 if following.kind == "get":
                     if not (takes_gets and following.deadline >= first.deadline and can_answer(last, following)):
                         break
                     frame.gets = frame.gets or {}
                     frame.gets.setdefault(last, []).append(order.begin(key))
+                    readers.add(following.caller or following)
+                elif is_short and following.caller in readers:
+                    break
                 elif following.kind == "put" and following.params == first.params and frame.has_room(batch_keys):
                     frame.add(last := order.begin(key))
                 else:

@@ -103,20 +103,31 @@ def test_a_get_behind_a_refused_put_returns_the_earlier_value(world, key, keyspa
     assert [get.result().value for get in gets] == expected
 
 
-@pytest.mark.parametrize("is_one_caller", [False, True])
-def test_a_get_is_sent_after_an_unknown_outcome_unless_a_later_put_of_its_caller_has_one(world, key, is_one_caller):
+def alternate_with_a_lost_reply(world, key, values, is_one_caller):
+    """Return the gets of a series whose first request has an unknown outcome."""
     observed = Observed(world, "cp")
     observed.shell.loses_reply = lambda body: len(observed.sent) == 1 and {"rev", "revs"} & {*decode_map(body)}
     world.timeline.at(world.timeline.now + 1, lambda: observed.shell.reconnect(next(iter(observed.shell._connections))))
-    puts, gets = observed.alternate(key, [b"a", b"b"], is_one_caller=is_one_caller)
+    puts, gets = observed.alternate(key, values, is_one_caller=is_one_caller)
     with pytest.raises(RequestTimeout):
         puts[0].result()
-    if is_one_caller:
+    return gets
+
+
+@pytest.mark.parametrize(("is_one_caller", "expected"), [(True, [b"a", b"b"]), (False, [b"b", b"b"])])
+def test_a_get_is_sent_after_an_unknown_outcome_and_sees_no_later_put_of_its_caller(
+    world, key, is_one_caller, expected
+):
+    gets = alternate_with_a_lost_reply(world, key, [b"a", b"b"], is_one_caller)
+    assert [get.result().value for get in gets] == expected
+
+
+def test_a_get_in_a_long_series_fails_if_a_later_put_of_its_caller_may_have_been_applied(world, key):
+    *overtaken, last = alternate_with_a_lost_reply(world, key, [b"a", b"b", b"c", b"d", b"e"], is_one_caller=True)
+    for get in overtaken:
         with pytest.raises(RequestTimeout, match="a later put on the key may have been applied"):
-            gets[0].result()
-    else:
-        assert gets[0].result().value == b"b"
-    assert gets[1].result().value == b"b"
+            get.result()
+    assert last.result().value == b"e"
 
 
 @pytest.mark.asyncio
@@ -127,13 +138,12 @@ async def test_a_get_sees_no_later_put_of_its_task(kvbus_cluster, is_batch):
         await client.ping()
         kvbus_cluster.lose_next_reply()
         first = client.put("key", "first")
-        get = client.get_many(["key"]) if is_batch else asyncio.gather(client.get("key"), return_exceptions=True)
-        later = client.put_many({"key": "later"}, raise_on_error=True) if is_batch else client.put("key", "later")
+        get = client.get_many(["key"]) if is_batch else asyncio.gather(client.get("key"))
+        later = client.put_many({"key": "later"}) if is_batch else client.put("key", "later")
         asyncio.get_running_loop().call_later(1, client._transport._shell.reconnect, *client._machine.links.nodes)
-        outcomes = await asyncio.gather(first, later, return_exceptions=True)
-        assert isinstance(outcomes[0], RequestTimeout)
-        (overtaken,) = await get
-        assert overtaken.details == {"cause": "overtaken"}
+        await asyncio.wait([first, later])
+        assert isinstance(first.exception(), RequestTimeout)
+        assert (await get)[0].value == b"first"
 
 
 def test_a_get_reports_that_its_put_was_degraded(key):

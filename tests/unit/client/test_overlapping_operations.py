@@ -68,7 +68,9 @@ def call(kind, caller=None, *, key=b"key", deadline_ms=5000, alone=False, **opti
     [
         ([call("get"), call("put"), call("get"), call("get"), call("put")], True, 5),
         ([call("put"), call("get"), call("put")], False, 1),
-        ([call("get", "task"), call("put", "other task"), call("put", "task")], True, 3),
+        ([call("get", "task"), call("put", "other task"), call("put", "task")], True, 2),
+        ([call("get", "task"), *(call("put", "task") for _ in range(7))], True, 1),
+        ([call("get", "task"), *(call("put", "task") for _ in range(8))], True, 9),
         ([call("get", r=3), call("put")], True, 0),
         ([call("get", deadline_ms=1000)], True, 0),
         ([call("get", deadline_ms=60_000)], True, 0),
