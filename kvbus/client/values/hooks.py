@@ -1,8 +1,8 @@
 """Fields whose values a hook replaces: ``__post_init__``, ``model_post_init`` or a model's own ``__init__``.
 
-A hook may derive a field or only give it its first value, and no rule can tell which. The hook's value therefore wins
-in puts and reads, with a warning in the log. ``modify`` keeps a stored value that a change in place has hidden, as
-long as the field appears unchanged.
+A hook may derive a field or only give it its first value, and the class does not declare which. The hook's value
+therefore wins in puts and reads, with a warning in the log. ``modify`` keeps a stored value that a change in place has
+hidden, as long as the field appears unchanged.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Hooks:
         fields = [each.field for each in changes if each.field and self.json.schema.has_hook]
         if not (names := {(type(record), name) for record, name in fields} - _reported):
             return
-        # The other changes are those of validators. If these need a hook, the two cannot be told apart.
+        # The other changes are those of validators. A validator that fails without the hook prevents the report.
         try:
             by_hooks = self.json.comparison.differences(self.json.round_trip_without_hooks(value), loaded)
         except Exception:
