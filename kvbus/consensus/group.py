@@ -549,35 +549,24 @@ class Group:
         self._advance_commit_and_reads(output)
 
     def _handle_vote_request(self, peer: NodeIndex, message: RequestVote, now: float, output: Output) -> None:
+        """Respond to a request for a vote or a pre-vote.
+
+        Safety needs three rules: ``may_vote``, :meth:`.GroupLog.grant_vote`, and a response that waits until the vote
+        is durable. The other methods that this one calls only prefer one leader to another.
+        """
         if not self._may_vote():
             return
         log, has_newer_term = self.log, message.term > self.log.term
-        lease_seconds = self._timing.election_seconds + (0.0 if self.leader in (None, peer) else self._awaited_delay())
-        is_in_lease = self.leader_state is not None or now < self._leader_contact_at + lease_seconds
         agrees_to_depose = peer != self.leader and self._wants_other_leader()
-        is_challenge = message.is_pre_vote and agrees_to_depose
-        # A deposed leader has the longest log, so it would often win again. It may if no other member does.
-        shunned_until = self._leader_contact_at + _SHUNNED_ELECTIONS * self._timing.election_seconds
-        is_shunned = message.is_pre_vote and now < shunned_until and self._is_outranked(peer)
-        # A slow voter sends its vote and its pre-vote together, so a rival would depose each winner at once.
-        is_rival = message.is_pre_vote and self.role is Role.CANDIDATE and self._vote_delay > 0
-        is_considered = message.is_leader_transfer or (
-            (is_challenge or not is_in_lease) and not (is_shunned or is_rival)
-        )
+        is_considered = message.is_leader_transfer or self._welcomes_election(peer, message, agrees_to_depose, now)
         is_granted = is_considered and log.grant_vote(peer, message)
-        if is_challenge and is_granted:
-            # Two challengers would split the vote. If their requests have crossed, only one may yield, or neither wins.
-            self._challenge_at = now + self._election_timeout / 2
-            if peer < self.me:
-                self._votes = VoteTally(self._member_count)
-        if is_granted and message.is_pre_vote and self.role is Role.PRE_CANDIDATE and peer < self.me:
-            # So would two pre-candidates, and repeatedly if one of them runs only at intervals.
-            self._abandon_election()
         if is_considered and not message.is_pre_vote:
             if has_newer_term:
                 self._become_follower(now, None, output, keep_timer=True)
             if is_granted:
                 self._reset_election_timer(now)
+        elif is_granted:
+            self._yield_to(peer, agrees_to_depose, now)
         term = message.term if is_granted else log.term
         # A pre-vote promises nothing. However, if it overtook a vote, it would end the election that needs that vote.
         self._send(
@@ -586,16 +575,40 @@ class Group:
             VoteResponse(term, is_granted, message.is_pre_vote, log.learner_generation),
             IMMEDIATELY if message.is_pre_vote and not self._is_storing_vote else log.hard_state_lsn,
         )
+        if agrees_to_depose and message.is_leader_transfer and has_newer_term and not is_granted:
+            self._take_over_deposal(now, output)
+
+    # ── preferences for a leader, on which safety does not depend ──
+
+    def _welcomes_election(self, peer: NodeIndex, message: RequestVote, agrees_to_depose: bool, now: float) -> bool:
+        """Return whether this replica wants an election now, and would accept ``peer`` as its winner."""
+        lease_seconds = self._timing.election_seconds + (0.0 if self.leader in (None, peer) else self._awaited_delay())
+        is_in_lease = self.leader_state is not None or now < self._leader_contact_at + lease_seconds
+        if not message.is_pre_vote:
+            return not is_in_lease
+        # A deposed leader has the longest log, so it would often win again. It may if no other member does.
+        shunned_until = self._leader_contact_at + _SHUNNED_ELECTIONS * self._timing.election_seconds
+        is_shunned = now < shunned_until and self._is_outranked(peer)
+        # A slow voter sends its vote and its pre-vote together, so a rival would depose each winner at once.
+        is_rival = self.role is Role.CANDIDATE and self._vote_delay > 0
+        return (agrees_to_depose or not is_in_lease) and not (is_shunned or is_rival)
+
+    def _yield_to(self, peer: NodeIndex, is_challenge: bool, now: float) -> None:
+        """Withdraw in favour of ``peer``, which has received a pre-vote, because two candidates would split the vote.
+
+        If their requests have crossed, only one of them may withdraw, or neither wins.
+        """
+        if is_challenge:
+            self._challenge_at = now + self._election_timeout / 2
+            if peer < self.me:
+                self._votes = VoteTally(self._member_count)
+        if self.role is Role.PRE_CANDIDATE and peer < self.me:
+            self._abandon_election()
+
+    def _take_over_deposal(self, now: float, output: Output) -> None:
+        """Campaign in place of a challenger that lacks a recent entry and cannot win without this replica's vote."""
         is_needed = self._member_count - 1 == self._member_count // 2 + 1
-        if (
-            agrees_to_depose
-            and message.is_leader_transfer
-            and has_newer_term
-            and not is_granted
-            and is_needed
-            and log.is_complete
-        ):
-            # An entry has arrived since the pre-vote. The challenger cannot win without this replica, which takes over.
+        if is_needed and self.log.is_complete:
             self._campaign(now, output, is_leader_transfer=True)
 
     # ── elections ──

@@ -117,52 +117,67 @@ class HangDetector:
         out.wake(self._wake_at)
 
     def _check(self, now: float, out: Effects) -> list[NodeIndex]:
-        """Send the probes that are due, and return the peers that have just timed out."""
+        """Judge each peer, send the probes that are due, and return the peers that have just timed out."""
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
-        due_before = now - len(self._peers) / _PROBES_PER_SECOND
         self.failing = self.late = 0
         # A lag is measured against the other peers, so their round trips must be current too.
         is_any_lagging = any(map(self._round_trips.lags, self._peers))
         for peer, state in self._peers.items():
-            # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
-            is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= previous
-            is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= previous
-            is_late = is_unanswered or self._round_trips.lags(peer)
-            state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
-            state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
-            keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= UNANSWERED_PROBES
-            if keeps_missing or (is_late and state.late_checks.bit_count() >= LATE_PROBES):
-                state.slow_until = now + SLOW_SECONDS
-                if peer in links.delays:
-                    state.narrow_until = now + NARROW_SECONDS
-            if peer not in links.delays or self._topology.members[peer].dc == links.dc:
-                self.failing |= (now < state.slow_until) << peer
-                self.late |= is_unanswered << peer
-            is_needed = state.probed_at < due_before and (is_any_lagging or state.probed_at < links.requested_at(peer))
-            # The first probe of an overdue peer is often sent just before its pause ends, and then returns promptly. If
-            # the pauses recur, the probe of the next check meets the start of one.
-            was_overdue, state.is_overdue = state.is_overdue, links.is_overdue(peer, now)
-            is_doubted = state.late_checks or state.is_overdue or was_overdue
-            is_due = is_doubted or is_needed or links.heard_at(peer) <= due_before
-            if links.heard_at(peer) > previous:
-                if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
-                    state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
-                state.waited_seconds = None
+            self._judge_speed(peer, state, previous, now)
+            is_due = self._is_probe_due(peer, state, is_any_lagging, now)
+            if self._has_timed_out(peer, state, previous, now):
+                timed_out.append(peer)
             if state.waited_seconds is not None:
-                state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
                 self._probe(peer, now, out)
-                timeout_seconds = HUNG_SECONDS + links.delays.get(peer, 0.0)
-                self.failing |= (state.waited_seconds >= timeout_seconds) << peer
-                if state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.is_hung(peer):
-                    timed_out.append(peer)
             elif is_due and self._probe(peer, now, out):
                 state.waited_seconds, state.probed_at = 0.0, now
-            if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
-                state.pause_seconds = 0.0
         suspects = mask_of([peer for peer, state in self._peers.items() if state.late_checks])
         self.has_suspects = suspects != 0
         self._wake_at = self.check_at if suspects & ~links.hung else now + _MAX_GAP_SECONDS
         links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
         links.narrow = mask_of([peer for peer, state in self._peers.items() if now < state.narrow_until])
         return timed_out
+
+    def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> None:
+        """Record whether ``peer`` has been late since the check at ``previous``, and whether it is slow or narrow."""
+        links = self._links
+        # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
+        is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= previous
+        is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= previous
+        is_late = is_unanswered or self._round_trips.lags(peer)
+        state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
+        state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
+        keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= UNANSWERED_PROBES
+        if keeps_missing or (is_late and state.late_checks.bit_count() >= LATE_PROBES):
+            state.slow_until = now + SLOW_SECONDS
+            if peer in links.delays:
+                state.narrow_until = now + NARROW_SECONDS
+        if peer not in links.delays or self._topology.members[peer].dc == links.dc:
+            self.failing |= (now < state.slow_until) << peer
+            self.late |= is_unanswered << peer
+
+    def _is_probe_due(self, peer: NodeIndex, state: _Peer, is_any_lagging: bool, now: float) -> bool:
+        links, due_before = self._links, now - len(self._peers) / _PROBES_PER_SECOND
+        is_needed = state.probed_at < due_before and (is_any_lagging or state.probed_at < links.requested_at(peer))
+        # The first probe of an overdue peer is often sent just before its pause ends, and then returns promptly. If
+        # the pauses recur, the probe of the next check meets the start of one.
+        was_overdue, state.is_overdue = state.is_overdue, links.is_overdue(peer, now)
+        is_doubted = state.late_checks != 0 or state.is_overdue or was_overdue
+        return is_doubted or is_needed or links.heard_at(peer) <= due_before
+
+    def _has_timed_out(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> bool:
+        """Update the time for which ``peer`` has ignored its probes, and return whether it has just become hung."""
+        links, has_timed_out = self._links, False
+        if links.heard_at(peer) > previous:
+            if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
+                state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
+            state.waited_seconds = None
+        elif state.waited_seconds is not None:
+            state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
+            timeout_seconds = HUNG_SECONDS + links.delays.get(peer, 0.0)
+            self.failing |= (state.waited_seconds >= timeout_seconds) << peer
+            has_timed_out = state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.is_hung(peer)
+        if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:
+            state.pause_seconds = 0.0
+        return has_timed_out
