@@ -264,6 +264,14 @@ class Group:
             self._advance_commit_and_reads(output)
         return self._election_at if self.leader_state is None else self.leader_state.heartbeat_at
 
+    def discount_own_pause(self, seconds: float, now: float) -> None:
+        """Keep the ``seconds`` in which this node did not run from counting as the silence of the other members."""
+        self._election_at = min(self._election_at + seconds, now + self._election_timeout)
+        self._leader_active_at = min(self._leader_active_at + seconds, now)
+        for follower in () if self.leader_state is None else self.leader_state.progress.values():
+            # A new leader has set the times ahead, to allow for the first round trip.
+            follower.responded_at = max(follower.responded_at, min(follower.responded_at + seconds, now))
+
     def _wants_other_leader(self) -> bool:
         return self.leader is not None and self._is_outranked(self.leader)
 

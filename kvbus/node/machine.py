@@ -186,6 +186,8 @@ class Node:
         # Without input, ``_step_control`` has work throughout a start or a switch, and otherwise at this time.
         self._is_in_transition = True
         self._control_at = inf
+        # The time that the previous step has requested for this one. A much later step follows a pause.
+        self._wake_at: float | None = None
         # Whether ``_step_observers`` has work. Only ``_step_control`` can give it any.
         self._has_observers = True
         # The wake-up time that each mode requested in its latest step. It is used only if there are several modes.
@@ -239,6 +241,7 @@ class Node:
             self._step_observers(tick, out)
         if out.commit or self._storage_backlog.is_active:
             self._storage_backlog.step(tick, out, is_stopping=self.stopping)
+        self._wake_at = out.wake_at
 
     def _is_control_due(self, now: float) -> bool:
         """Return whether the control stage has work even if the tick has no input for it."""
@@ -263,6 +266,7 @@ class Node:
     def _step_control(self, tick: Tick, has_cluster_input: bool, out: Effects) -> Tick:
         """Step the cluster protocols, the admin requests and the admission control. Return the tick for the modes."""
         now, links, clock, membership = tick.now, self.links, self.clock, self._membership
+        links.own_pauses.poll(now, self._wake_at)
         before = links.judgements()
         tick = self._step_due_components(tick, has_cluster_input, out)
         if (detector := self._hang_detector) is None:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Protocol
 
+from kvbus.core.health.own_pauses import IDLE_SECONDS
 from kvbus.core.health.peers import PeerHealth
 from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.health.signals import (
@@ -31,8 +32,6 @@ from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex, NodeMask
 
 _CHECK_SECONDS = 0.5
-_MAX_GAP_SECONDS = 1.0
-"""The time between two checks counts only up to this limit, because this node may have been blocked itself."""
 _PROBES_PER_SECOND = 4
 """The average rate of probes on healthy links, which does not grow with the cluster."""
 _MAX_PAUSE_SECONDS, _PAUSE_MEMORY_SECONDS = 8.0, 60.0
@@ -82,6 +81,8 @@ class HangDetector:
         self._unanswered, self._round_trips = prober.unanswered, prober.round_trips
         self._peers: dict[NodeIndex, _Peer] = {}
         self.check_at = self._checked_at = self._wake_at = 0.0
+        # The length of this node's own pauses up to the latest check.
+        self._own_pause_seconds = 0.0
         self.has_suspects = False
         self.failing: NodeMask = 0
         self.late: NodeMask = 0
@@ -120,13 +121,19 @@ class HangDetector:
         """Judge each peer, send the probes that are due, and return the peers that have just timed out."""
         links, timed_out = self._links, list[NodeIndex]()
         previous, self._checked_at, self.check_at = self._checked_at, now, now + _CHECK_SECONDS
+        paused_seconds = links.own_pauses.total_seconds - self._own_pause_seconds
+        self._own_pause_seconds = links.own_pauses.total_seconds
         self.failing = self.late = 0
         # A lag is measured against the other peers, so their round trips must be current too.
         is_any_lagging = any(map(self._round_trips.lags, self._peers))
         for peer, state in self._peers.items():
-            self._judge_speed(peer, state, previous, now)
+            # A node that was paused cannot measure how late its peers are.
+            is_unanswered = not paused_seconds and self._judge_speed(peer, state, previous, now)
+            if peer not in links.delays or self._topology.members[peer].dc == links.dc:
+                self.failing |= (now < state.slow_until) << peer
+                self.late |= is_unanswered << peer
             is_due = self._is_probe_due(peer, state, is_any_lagging, now)
-            if self._has_timed_out(peer, state, previous, now):
+            if self._has_timed_out(peer, state, previous, now - previous - paused_seconds):
                 timed_out.append(peer)
             if state.waited_seconds is not None:
                 self._probe(peer, now, out)
@@ -134,13 +141,13 @@ class HangDetector:
                 state.waited_seconds, state.probed_at = 0.0, now
         suspects = mask_of([peer for peer, state in self._peers.items() if state.late_checks])
         self.has_suspects = suspects != 0
-        self._wake_at = self.check_at if suspects & ~links.hung else now + _MAX_GAP_SECONDS
+        self._wake_at = self.check_at if suspects & ~links.hung else now + IDLE_SECONDS
         links.mark(Impairment.SLOW, mask_of([peer for peer, state in self._peers.items() if now < state.slow_until]))
         links.narrow = mask_of([peer for peer, state in self._peers.items() if now < state.narrow_until])
         return timed_out
 
-    def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> None:
-        """Record whether ``peer`` has been late since the check at ``previous``, and whether it is slow or narrow."""
+    def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> bool:
+        """Record whether ``peer`` is slow or narrow. Return whether it has ignored a probe since ``previous``."""
         links = self._links
         # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
         is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= previous
@@ -153,9 +160,7 @@ class HangDetector:
             state.slow_until = now + SLOW_SECONDS
             if peer in links.delays:
                 state.narrow_until = now + NARROW_SECONDS
-        if peer not in links.delays or self._topology.members[peer].dc == links.dc:
-            self.failing |= (now < state.slow_until) << peer
-            self.late |= is_unanswered << peer
+        return is_unanswered
 
     def _is_probe_due(self, peer: NodeIndex, state: _Peer, is_any_lagging: bool, now: float) -> bool:
         links, due_before = self._links, now - len(self._peers) / _PROBES_PER_SECOND
@@ -166,15 +171,15 @@ class HangDetector:
         is_doubted = state.late_checks != 0 or state.is_overdue or was_overdue
         return is_doubted or is_needed or links.heard_at(peer) <= due_before
 
-    def _has_timed_out(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> bool:
-        """Update the time for which ``peer`` has ignored its probes, and return whether it has just become hung."""
-        links, has_timed_out = self._links, False
+    def _has_timed_out(self, peer: NodeIndex, state: _Peer, previous: float, seconds: float) -> bool:
+        """Return whether ``peer`` has just become hung. This node has run for ``seconds`` since ``previous``."""
+        links, now, has_timed_out = self._links, self._checked_at, False
         if links.heard_at(peer) > previous:
             if state.waited_seconds and state.waited_seconds <= _MAX_PAUSE_SECONDS:
                 state.pause_seconds, state.paused_at = max(state.pause_seconds, state.waited_seconds), now
             state.waited_seconds = None
         elif state.waited_seconds is not None:
-            state.waited_seconds += min(now - previous, _MAX_GAP_SECONDS)
+            state.waited_seconds += seconds
             timeout_seconds = HUNG_SECONDS + links.delays.get(peer, 0.0)
             self.failing |= (state.waited_seconds >= timeout_seconds) << peer
             has_timed_out = state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.is_hung(peer)

@@ -21,6 +21,7 @@ from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
+from kvbus.core.health.own_pauses import OwnPauses
 from kvbus.core.health.signals import CONGESTION_SECONDS, Impairment, Need
 from kvbus.core.quorum import ReplicaSet
 from kvbus.core.types import NodeIndex, NodeMask
@@ -88,6 +89,7 @@ class PeerHealth:
         self.me = me
         self.dc = dc
         self.silent_after = silent_after
+        self.own_pauses = OwnPauses()
         self._postponed_until = -inf
         # No peer can become silent, and no congestion can end, before this time.
         self.next_silence = inf
@@ -175,11 +177,12 @@ class PeerHealth:
     def poll(self, now: float, *, has_unread_frames: bool = False) -> bool:
         """Return whether a peer may have become silent since the last call. Call again at ``next_silence``.
 
-        With ``has_unread_frames``, the peers that are about to become silent get a moment more, but only once.
+        With ``has_unread_frames``, and just after a pause of this node, the peers that are about to become silent get a
+        moment more, but only once.
         """
         if now < self.next_silence:
             return False
-        if has_unread_frames:
+        if has_unread_frames or now == self.own_pauses.ended_at:
             self._postpone_silence(now)
         times = [at for link in self._links for at in (link.silent_at, link.stalled_at)]
         for peer, until in list(self._congested_until.items()):

@@ -116,6 +116,8 @@ class Replicas:
         self._durable_lsn = Lsn(0)
         # The time of the next poll. All groups are polled together, so that heartbeats to one peer share a frame.
         self._poll_at = self._polled_at = 0.0
+        # The length of this node's own pauses up to the latest poll.
+        self._own_pause_seconds = context.links.own_pauses.total_seconds
         # The earliest possible time of the next poll. Idle groups are polled less often.
         self._earliest_poll_at = 0.0
         # The next time to run background work, such as moves and expiry. If it is infinite, the next poll runs it.
@@ -254,6 +256,10 @@ class Replicas:
     def _poll(self, now: float, out: Effects) -> None:
         """Run the timers of all groups, and the periodic work on their logs and leaderships."""
         self._polled_at = now
+        if paused_seconds := self._links.own_pauses.total_seconds - self._own_pause_seconds:
+            self._own_pause_seconds = self._links.own_pauses.total_seconds
+            for group in self.groups.values():
+                group.discount_own_pause(paused_seconds, now)
         self.loss_guard.poll(now, self.output, out)
         durable, due_at = self.engine.durable_lsn, inf
         for group_id, group in self.groups.items():

@@ -80,3 +80,13 @@ def test_other_clock_queries_do_not_hide_an_unanswered_probe():
             observer.query(PEER, now)
 
     assert 2 <= Observer(3, 0).seconds_until_slow(with_queries) < 3
+
+
+def test_pause_of_the_observer_does_not_make_its_peer_hung():
+    observer = Observer(3, phase_ms=0)
+    for now in (0.5, 1.0, 11.0):
+        observer.links.own_pauses.poll(now, wake_at=observer._detector.check_at)
+        observer._detector.step(Tick(now, 0), Effects())
+    assert not observer.links.is_hung(PEER)
+    observer._detector.step(Tick(11.5, 0), Effects())
+    assert observer.links.is_hung(PEER)

@@ -154,3 +154,13 @@ def test_a_peer_stays_silent_after_its_silence_was_reported(links: Links) -> Non
     links.settled(A)
     links.record_write_ack(B, 1)
     assert links.responsive(9.0) == 0b111
+
+
+def test_a_response_that_was_due_during_an_own_pause_gets_a_moment_more(links: Links) -> None:
+    links.own_pauses.poll(0.0, None)
+    links.expect_response(A, 0.0)
+    links.own_pauses.poll(3.0, wake_at=links.next_silence)
+    links.poll(3.0)
+    assert links.responsive(3.0) == 0b111
+    links.poll(3.1)
+    assert links.responsive(3.1) == 0b101

@@ -1,0 +1,79 @@
+"""Members that pause are late, but a node does not count its own pause as the silence of its peers."""
+
+from random import Random
+
+import pytest
+
+from kvbus.client.api.options import default_params
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ClientError
+from kvbus.sim.network import BadLine
+from kvbus.torture.checks.raft_invariants import raft_groups_of
+from kvbus.torture.workloads.script import ScriptOperation
+from tests.sim.worlds import settled_world
+
+
+def cluster(mode, **options):
+    keyspaces = {"default": Keyspace(name="default", mode=mode)}
+    return settled_world(3, seed=1, partitions=4, raft_groups=2, keyspaces=keyspaces, run_seconds=12, **options)
+
+
+def stutter(world, name, stop, seconds):
+    """Schedule pauses of about a second, between which the node runs for up to 0.1 s."""
+    rng, at = Random(name), world.timeline.now
+    while at < world.timeline.now + seconds:
+        world.timeline.at(at := at + rng.uniform(0.05, 0.1), lambda: stop(name))
+        world.timeline.at(at := at + rng.uniform(0.6, 1.2), lambda: world.resume(name))
+
+
+def outcomes_of_puts(world, seconds, **settings):
+    shell, outcomes = world.open_shell(routing="topology", **settings), []
+    for number in range(4 * seconds):
+        operation = ScriptOperation("put", default_params("default", 15_000), b"key/%d" % number, b"value")
+        operation.resume = outcomes.append
+        shell.submit(operation)
+        world.timeline.run(0.25)
+    world.timeline.run(16)
+    assert len(outcomes) == 4 * seconds
+    return outcomes
+
+
+def errors(outcomes):
+    return [each for each in outcomes if isinstance(each, ClientError)]
+
+
+def terms(world):
+    return [group.log.term for process in world.processes.values() for group in raft_groups_of(process).values()]
+
+
+def test_pause_of_all_event_loops_changes_no_leader():
+    world = cluster("cp")
+    before = terms(world)
+    for name in world.names:
+        world.hang(name)
+    world.timeline.run(5)
+    for name in world.names:
+        world.resume(name)
+        world.timeline.run(0.1)
+    assert errors(outcomes_of_puts(world, 1)) == []
+    assert terms(world) == before != []
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_node_that_is_stopped_again_and_again_blames_no_peer(mode):
+    world = cluster(mode)
+    # A reply arrives only after the pause, because the node stops before its round trip has ended.
+    world.network.rule([(0, 1), (0, 2)], BadLine(delay=0.1))
+    stutter(world, "n1", world.pause, 20)
+    for _ in range(40):
+        world.timeline.run(0.5)
+        assert world.processes["n1"].node.links.slow_peers() == 0
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_node_that_runs_steadily_notices_no_pause(mode):
+    world = cluster(mode)
+    assert errors(outcomes_of_puts(world, 3)) == []
+    world.kill("n3")
+    outcomes_of_puts(world, 3)
+    assert [world.processes[name].node.links.own_pauses.total_seconds for name in ("n1", "n2")] == [0, 0]
