@@ -9,9 +9,12 @@ from typing import Any, Literal, NoReturn
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.procedures import PICKLING_ADVICE
+from kvbus.client.url import checked_failure_timeout
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 Routing = Literal["topology", "direct"]
+
+DEFAULT_FAILURE_TIMEOUT_MS = 1000
 
 _ALWAYS_PASSED = ("keyspace", "deadline_ms", "routing", "packing", "expected", "key")
 """The constructor of a subclass must accept these arguments. It may be older than the other options."""
@@ -28,6 +31,10 @@ class ClientSettings:
     expected: Expected = field(default_factory=lambda: ANY_MEMBER)
     key: str | Path | None = field(default=None, repr=False)
     retry_writes: bool = False
+    failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS
+
+    def __post_init__(self) -> None:
+        checked_failure_timeout(self.failure_timeout_ms)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(PICKLING_ADVICE)

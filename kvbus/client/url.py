@@ -23,7 +23,8 @@ SIMULATION = "?simulation="
 _SCHEME = "kvbus://"
 _HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
-_OPTIONS = f"routing=direct, retry_writes=true or false, and deadline_ms=1 to {MAX_DEADLINE_MS}"
+_OPTIONS = f"routing=direct, retry_writes=true or false, failure_timeout_ms, and deadline_ms=1 to {MAX_DEADLINE_MS}"
+_FAILURE_TIMEOUTS_MS = range(1000, 60_001)
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 
@@ -81,9 +82,21 @@ def split_options(url: str) -> tuple[str, dict[str, Any]]:
             options[name] = _FLAGS[text.lower()]
         elif name == "deadline_ms" and re.fullmatch("[0-9]{1,9}", text) and 0 < int(text) <= MAX_DEADLINE_MS:
             options[name] = int(text)
+        elif name == "failure_timeout_ms":
+            options[name] = checked_failure_timeout(int(text) if re.fullmatch("[0-9]{1,9}", text) else text)
         else:
             raise ConfigError(f"the URL has an unknown or invalid option; {_EXAMPLE}, and add any of {_OPTIONS}")
     return location, options
+
+
+def checked_failure_timeout(value: object) -> int:
+    """Return ``value`` if it is a valid ``failure_timeout_ms``, and raise ``ConfigError`` otherwise."""
+    if not isinstance(value, int) or value not in _FAILURE_TIMEOUTS_MS:
+        raise ConfigError(
+            f"failure_timeout_ms is invalid; set it to a whole number from {_FAILURE_TIMEOUTS_MS[0]} to "
+            f"{_FAILURE_TIMEOUTS_MS[-1]}, or omit it"
+        )
+    return value
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:

@@ -14,11 +14,11 @@ from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import SWEEP_SECONDS
-from kvbus.client.settings import ClientSettings
+from kvbus.client.settings import DEFAULT_FAILURE_TIMEOUT_MS, ClientSettings
 from kvbus.client.sync.operations import BlockingOperations
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import RequestTimeout
-from kvbus.sim.network import Network, SimConnection
+from kvbus.sim.network import SILENCE_SECONDS, Network, SimConnection
 from kvbus.sim.timeline import Timeline
 
 _STUCK_FLUSH_SECONDS = _SKIPPED_CALL_SECONDS = 0.001
@@ -73,6 +73,7 @@ class ClientShell:
         self.reply_delay_seconds = 0.0
         self._network = network
         self._port = port
+        self._silence_seconds = SILENCE_SECONDS + (settings.failure_timeout_ms - DEFAULT_FAILURE_TIMEOUT_MS) / 1000
         self._connections: dict[str, SimConnection] = {}
         self._flush_scheduled = self._sweep_scheduled = self._is_closed = False
         # The time of the latest flush, if it sent nothing.
@@ -137,6 +138,7 @@ class ClientShell:
                     self._port.index_of(address),
                     greet=lambda: True,
                     on_change=partial(self._link_changed, address),
+                    silence_seconds=self._silence_seconds,
                 )
 
     def _link_changed(self, address: str, is_up: bool) -> None:

@@ -30,7 +30,7 @@ from kvbus.sim.timeline import Timeline
 Direction = tuple[int, int]
 
 SILENCE_SECONDS = 1.5
-"""The heartbeat timeout after which a connection is lost. It matches the real sockets."""
+"""The default heartbeat timeout, after which a connection is lost. It matches the real sockets."""
 _SILENCE_JITTER_SECONDS = 0.5
 _CLOSE_SECONDS = 0.001
 _RECONNECT_SECONDS = (0.02, 0.3)
@@ -84,15 +84,22 @@ class SimConnection:
         "on_change",
         "session",
         "session_number",
+        "silence_seconds",
     )
 
     def __init__(
-        self, initiator: int, acceptor: int, greet: Callable[[], bool], on_change: Callable[[bool], object]
+        self,
+        initiator: int,
+        acceptor: int,
+        greet: Callable[[], bool],
+        on_change: Callable[[bool], object],
+        silence_seconds: float = SILENCE_SECONDS,
     ) -> None:
         self.initiator = initiator
         self.acceptor = acceptor
         self.greet = greet
         self.on_change = on_change
+        self.silence_seconds = silence_seconds
         # ``is_up`` is True if the initiator may send. A session lasts from one connect to the next loss of the
         # connection. ``session`` identifies the current session, and ``session_number`` counts the sessions. Messages
         # of the current session still arrive after their sender has exited.
@@ -132,14 +139,22 @@ class Network:
         self._latencies: dict[Direction, float] = {}
 
     def connect(
-        self, initiator: int, acceptor: int, *, greet: Callable[[], bool], on_change: Callable[[bool], object]
+        self,
+        initiator: int,
+        acceptor: int,
+        *,
+        greet: Callable[[], bool],
+        on_change: Callable[[bool], object],
+        silence_seconds: float = SILENCE_SECONDS,
     ) -> SimConnection:
         """Open a connection from ``initiator`` to ``acceptor`` that reconnects automatically.
 
         ``greet`` is called on each attempt and returns whether ``acceptor`` accepts the connection. ``on_change``
-        is called with True when the connection is established and with False when it is lost.
+        is called with True when the connection is established and with False when it is lost. ``silence_seconds`` is
+        the connection's heartbeat timeout.
         """
-        connection = self._connections[initiator, acceptor] = SimConnection(initiator, acceptor, greet, on_change)
+        connection = SimConnection(initiator, acceptor, greet, on_change, silence_seconds)
+        self._connections[initiator, acceptor] = connection
         self._schedule_connect(connection)
         return connection
 
@@ -307,10 +322,10 @@ class Network:
         """Return how long retransmissions delay a message. If heartbeats time out meanwhile, end the connection."""
         probability, max_bytes = self._packet_losses.get(self._direction(connection, is_forward), (0.0, inf))
         seconds = 0.0
-        while seconds < SILENCE_SECONDS and (size_bytes > max_bytes or self._rng.random() < probability):
+        while seconds < connection.silence_seconds and (size_bytes > max_bytes or self._rng.random() < probability):
             seconds = 2 * seconds + _FIRST_RETRANSMISSION_SECONDS
-        if seconds >= SILENCE_SECONDS:
-            seconds = SILENCE_SECONDS + self._rng.random() * _SILENCE_JITTER_SECONDS
+        if seconds >= connection.silence_seconds:
+            seconds = connection.silence_seconds + self._rng.random() * _SILENCE_JITTER_SECONDS
             self._lose_soon(connection, seconds)
         return seconds
 
@@ -387,7 +402,7 @@ class Network:
         if not connection.is_up or connection.heartbeat_timeout is not None:
             return
         timeout = connection.heartbeat_timeout = object()
-        wait = SILENCE_SECONDS + self._rng.random() * _SILENCE_JITTER_SECONDS
+        wait = connection.silence_seconds + self._rng.random() * _SILENCE_JITTER_SECONDS
         session = connection.session
         self._timeline.at(self._timeline.now + wait, partial(self._on_heartbeat_timeout, connection, session, timeout))
 

@@ -63,7 +63,6 @@ from kvbus.client.naming import CLIENT_NAME, new_client_name
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.settings import ClientSettings, Routing
 from kvbus.client.transport.connection import DealerConnection
-from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import Simulation, Transport, resolve_url, simulated_target
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses
@@ -104,6 +103,7 @@ class AsyncClient(DefaultOptions):
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
         retry_writes: bool = False,
+        failure_timeout_ms: int = 1000,
     ) -> None:
         settings = self._client_settings = ClientSettings.from_arguments(locals())
         self._defaults = default_params(keyspace, deadline_ms)
@@ -128,6 +128,7 @@ class AsyncClient(DefaultOptions):
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
         retry_writes: bool = False,
+        failure_timeout_ms: int = 1000,
     ) -> Self:
         """Open a client from a cluster URL. See :meth:`Client.from_url`."""
         addresses, settings = resolve_url(url, locals())
@@ -136,9 +137,7 @@ class AsyncClient(DefaultOptions):
     def _connect(self) -> None:
         self._process = os.getpid()
         self._machine = self._make_machine(client_name=new_client_name(), node_offset=getrandbits(16))
-        self._sockets = SocketPool(
-            self._machine, self._register, self._unregister, Credentials(self._client_settings.key)
-        )
+        self._sockets = SocketPool(self._machine, self._register, self._unregister, self._client_settings)
         self._transport: Transport = self._sockets
         self._simulation: Simulation | None = None
         self._call_order = CallOrder(self._machine, monotonic)

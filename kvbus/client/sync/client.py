@@ -26,7 +26,6 @@ from kvbus.client.sync.read_poller import POLLIN, SelectPoller, open_poller
 from kvbus.client.sync.shared_polling import Call, ConditionCall, SharedPoller
 from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.connection import DealerConnection
-from kvbus.client.transport.credentials import Credentials
 from kvbus.client.transport.simulation import resolve_url, simulated_target
 from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses
@@ -56,9 +55,11 @@ class Client(BlockingOperations):
             variable ``KVBUS_KEY``. An empty string means no credentials.
         retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known or their deadline
             has passed. Each write takes effect at most once. Writes to AP keyspaces are never repeated.
+        failure_timeout_ms: How long a node may leave a heartbeat unanswered, from 1,000 to 60,000 milliseconds. The
+            client then closes the connection, and the writes in flight on it fail with an unknown outcome.
 
     Raises:
-        ConfigError: An address is malformed, or the credentials file cannot be used.
+        ConfigError: An address or ``failure_timeout_ms`` is invalid, or the credentials file cannot be used.
 
     Example::
 
@@ -79,6 +80,7 @@ class Client(BlockingOperations):
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
         retry_writes: bool = False,
+        failure_timeout_ms: int = 1000,
     ) -> None:
         settings = self._client_settings = ClientSettings.from_arguments(locals())
         defaults, self._addresses = default_params(keyspace, deadline_ms), parse_addresses(addresses)
@@ -108,6 +110,7 @@ class Client(BlockingOperations):
         expected: Expected = ANY_MEMBER,
         key: str | Path | None = None,
         retry_writes: bool = False,
+        failure_timeout_ms: int = 1000,
     ) -> Self:
         """Open a client from a cluster URL.
 
@@ -124,12 +127,14 @@ class Client(BlockingOperations):
             key: The path or the contents of a secured cluster's credentials file. The default is the environment
                 variable ``KVBUS_KEY``. An empty string means no credentials.
             retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
+            failure_timeout_ms: How long a node may leave a heartbeat unanswered before the client closes the
+                connection, from 1,000 to 60,000 milliseconds.
 
         Returns:
             The new client.
 
         Raises:
-            ConfigError: The URL is malformed, or the credentials file cannot be used.
+            ConfigError: The URL or ``failure_timeout_ms`` is invalid, or the credentials file cannot be used.
         """
         addresses, settings = resolve_url(url, locals())
         return cls(addresses, **settings.arguments())
@@ -247,9 +252,7 @@ class Client(BlockingOperations):
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
         self._sweep_at = self._poll_timeout_seconds = 0.0
         self._opened: list[DealerConnection] = []
-        self._sockets = SocketPool(
-            self._machine, self._register, self._unregister, Credentials(self._client_settings.key)
-        )
+        self._sockets = SocketPool(self._machine, self._register, self._unregister, self._client_settings)
         # Set this last, because a signal handler may raise during the statements above.
         self._process = os.getpid()
 

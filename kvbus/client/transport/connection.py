@@ -13,17 +13,20 @@ from struct import Struct
 import zmq
 
 from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.settings import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.client.transport.credentials import Credentials, Failure
 from kvbus.errors import ConfigError
 from kvbus.wire.fragments import CLIENT_MARKER, FRAGMENT_BYTES, split
 
-# ZeroMQ fixes these options when it connects, so they apply to an idle connection too. A silent node is noticed after
-# at most their sum. Each ping wakes the node, so the interval is long. There is no HEARTBEAT_TTL, because the node
-# would restart a timer for each ping, and libzmq 4.3.5 searches its timers linearly.
+# ZeroMQ fixes the heartbeats when it connects, so they apply to an idle connection too. A silent node is noticed after
+# at most this interval plus the failure timeout. Each ping wakes the node, so the interval is long. There is no
+# HEARTBEAT_TTL, because the node would restart a timer for each ping, and libzmq 4.3.5 searches its timers linearly.
 _HEARTBEAT_MS = 1000
-_HEARTBEAT_TIMEOUT_MS = 1000
 STALE_SECONDS = 3.0
-"""The heartbeats end a connection that is silent for this long, unless the process is frozen and sends none."""
+"""The heartbeats end a connection that is silent for this long, unless the process is frozen and sends none.
+
+A failure timeout above the default adds its excess.
+"""
 _RECONNECT_MS = 24 * 3600 * 1000
 _CONNECT_TIMEOUT_MS = 1000
 _HANDSHAKE_MS = 2000
@@ -74,6 +77,7 @@ class DealerConnection:
         endpoint: str,
         credentials: Credentials,
         accepts_fragments: Container[str] = (),
+        failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS,
     ) -> None:
         socket = context.socket(zmq.DEALER)
         for option, value in (
@@ -84,7 +88,7 @@ class DealerConnection:
             (zmq.RCVHWM, 0),
             (zmq.MAXMSGSIZE, _MESSAGE_BYTES),
             (zmq.HEARTBEAT_IVL, _HEARTBEAT_MS),
-            (zmq.HEARTBEAT_TIMEOUT, _HEARTBEAT_TIMEOUT_MS),
+            (zmq.HEARTBEAT_TIMEOUT, failure_timeout_ms),
             (zmq.RECONNECT_IVL, _RECONNECT_MS),
             (zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS),
             (zmq.HANDSHAKE_IVL, _HANDSHAKE_MS),
@@ -101,6 +105,7 @@ class DealerConnection:
         # The first request after the hello is a fragment, which allows the node to split its replies.
         self._bytes_until_fragment = 0
         self._descriptor: int | None = None
+        self._stale_ms = STALE_SECONDS * 1000 + failure_timeout_ms - DEFAULT_FAILURE_TIMEOUT_MS
         self.failure: Failure | None = None
         """The reason why the ZeroMQ handshake failed, if the node aborted it."""
         try:
@@ -194,7 +199,7 @@ class DealerConnection:
             # An emulator such as QEMU returns only the first bytes.
             return False
         state, silence_ms = _STATE_AND_SILENCE_MS.unpack(info)
-        return bool(state != _ESTABLISHED or silence_ms >= STALE_SECONDS * 1000)
+        return bool(state != _ESTABLISHED or silence_ms >= self._stale_ms)
 
     def close(self) -> None:
         """Close both sockets."""

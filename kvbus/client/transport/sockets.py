@@ -14,6 +14,7 @@ import zmq
 
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import SWEEP_SECONDS, ClientMachine
+from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.address_rotation import AddressRotation
 from kvbus.client.transport.connection import STALE_SECONDS, DealerConnection
 from kvbus.client.transport.credentials import Credentials
@@ -66,10 +67,11 @@ class SocketPool:
     """One connection per node. ``on_open`` and ``on_close`` let the client poll each connection's descriptors."""
 
     def __init__(
-        self, machine: ClientMachine, on_open: OnConnection, on_close: OnConnection, credentials: Credentials
+        self, machine: ClientMachine, on_open: OnConnection, on_close: OnConnection, settings: ClientSettings
     ) -> None:
         self.machine = machine
-        self._credentials = credentials
+        self._credentials = Credentials(settings.key)
+        self._failure_timeout_ms = settings.failure_timeout_ms
         self.connections: dict[str, DealerConnection] = {}
         self._on_open = on_open
         self._on_close = on_close
@@ -214,7 +216,12 @@ class SocketPool:
             self.machine.link_changed(address, LinkState.CONNECTING, now)
         try:
             connection = DealerConnection(
-                self._open_context(), address, endpoint, self._credentials, self.machine.accepts_fragments
+                self._open_context(),
+                address,
+                endpoint,
+                self._credentials,
+                self.machine.accepts_fragments,
+                self._failure_timeout_ms,
             )
         except (zmq.ZMQError, ConfigError) as error:
             self.machine.link_failed(address, str(error))

@@ -8,6 +8,7 @@ import pytest
 from kvbus import AsyncClient, Client
 from kvbus.client.api.member_id import MemberId
 from kvbus.client.settings import ClientSettings
+from kvbus.errors import ConfigError, RequestTimeout
 
 CHANGED = ClientSettings(
     keyspace="bank",
@@ -17,6 +18,7 @@ CHANGED = ClientSettings(
     expected={"tcp://elsewhere:1": MemberId("other")},
     key="",
     retry_writes=True,
+    failure_timeout_ms=5000,
 )
 """A new option needs a value here that differs from its default."""
 FROM_URL_ARGUMENTS = {name: value for name, value in vars(CHANGED).items() if name != "keyspace"}
@@ -56,3 +58,30 @@ def test_the_constructor_of_a_subclass_can_use_the_simulated_cluster(kvbus_clust
 
     with Store.from_url(kvbus_cluster.url()) as store:
         assert store.get("opened").value == b"yes"
+
+
+@both_clients
+@pytest.mark.parametrize("value", [999, 60_001, -1, 1500.5, True, None, "5s", ""])
+def test_an_invalid_failure_timeout_is_refused_with_its_range(client_type, value):
+    message = "^failure_timeout_ms is invalid; set it to a whole number from 1000 to 60000, or omit it$"
+    with pytest.raises(ConfigError, match=message):
+        client_type("127.0.0.1:1", failure_timeout_ms=value)
+    with pytest.raises(ConfigError, match=message):
+        client_type.from_url(f"kvbus://127.0.0.1:1?failure_timeout_ms={value}")
+
+
+@pytest.mark.kvbus(mode="sim", nodes=1)
+@pytest.mark.parametrize(("timeout_ms", "pause_seconds"), [(1000, 0.9), (5000, 4.9), (60_000, 59)])
+def test_a_write_outlasts_a_pause_only_within_the_failure_timeout(kvbus_cluster, timeout_ms, pause_seconds):
+    world = kvbus_cluster.world
+
+    def put_during_pause(seconds):
+        world.pause("n1")
+        world.timeline.at(world.timeline.now + seconds, lambda: world.resume("n1"))
+        client.put("key", "value")
+
+    with Client.from_url(f"{kvbus_cluster.url()}&failure_timeout_ms={timeout_ms}&deadline_ms=100000") as client:
+        client.put("key", "connected")
+        put_during_pause(pause_seconds)
+        with pytest.raises(RequestTimeout, match="was lost; a write may have been applied"):
+            put_during_pause(timeout_ms / 1000 + 1.1)
