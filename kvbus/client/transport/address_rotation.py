@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from kvbus.client.url import has_host_name
 from kvbus.system.dns import Resolver
 
@@ -16,11 +18,13 @@ class AddressRotation:
     """Tries each address of a disconnected node in turn, with a growing backoff between rounds.
 
     ``is_named`` is true if the address contains a host name. Otherwise there is only one endpoint to try.
+    ``attempts`` counts how often each endpoint has been tried.
     """
 
     def __init__(self, resolver: Resolver, address: str, now: float, *, pause: float = 0.0) -> None:
         self.address = address
         self.is_named = has_host_name(address)
+        self.attempts: Counter[str] = Counter()
         self._resolver = resolver
         self._host, _, self._port = address.removeprefix("tcp://").rpartition(":")
         self._started_at = now
@@ -44,6 +48,7 @@ class AddressRotation:
         for endpoint in self._endpoints:
             if endpoint not in self._tried:
                 self._tried[endpoint] = None
+                self.attempts[endpoint] += 1
                 self._due = now + self._pause
                 self._pause = max(self._pause, min(self._pause * 2, _LONGEST_PAUSE_SECONDS))
                 return endpoint

@@ -28,8 +28,10 @@ STALE_SECONDS = 3.0
 A failure timeout above the default adds its excess.
 """
 _RECONNECT_MS = 24 * 3600 * 1000
-_CONNECT_TIMEOUT_MS = 1000
-_HANDSHAKE_MS = 2000
+_FIRST_CONNECT_MS, _FIRST_HANDSHAKE_MS = 1000, 2000
+"""The first attempt is short with any failure timeout, because calls may wait for it before they use another node."""
+_HANDSHAKE_ROUND_TRIPS = 4
+"""A repeated attempt allows one failure timeout for each round trip of an encrypted handshake."""
 _MESSAGE_BYTES = 16 << 20
 _HIGH_WATER = 16_384
 # These are plain integers, because pyzmq's flag enums cost more than a system call.
@@ -59,6 +61,7 @@ class DealerConnection:
 
     ``socket`` becomes readable when replies arrive, and ``monitor`` when connection events occur.
     ``accepts_fragments`` holds the addresses of the nodes that have announced support for fragments.
+    ``is_repeated`` means that the previous attempt to connect to ``endpoint`` has failed.
 
     The socket options have these purposes:
 
@@ -78,6 +81,7 @@ class DealerConnection:
         credentials: Credentials,
         accepts_fragments: Container[str] = (),
         failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS,
+        is_repeated: bool = False,
     ) -> None:
         socket = context.socket(zmq.DEALER)
         for option, value in (
@@ -90,8 +94,8 @@ class DealerConnection:
             (zmq.HEARTBEAT_IVL, _HEARTBEAT_MS),
             (zmq.HEARTBEAT_TIMEOUT, failure_timeout_ms),
             (zmq.RECONNECT_IVL, _RECONNECT_MS),
-            (zmq.CONNECT_TIMEOUT, _CONNECT_TIMEOUT_MS),
-            (zmq.HANDSHAKE_IVL, _HANDSHAKE_MS),
+            (zmq.CONNECT_TIMEOUT, failure_timeout_ms if is_repeated else _FIRST_CONNECT_MS),
+            (zmq.HANDSHAKE_IVL, _HANDSHAKE_ROUND_TRIPS * failure_timeout_ms if is_repeated else _FIRST_HANDSHAKE_MS),
         ):
             socket.setsockopt(option, value)
         self.address = address

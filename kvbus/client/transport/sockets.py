@@ -214,6 +214,7 @@ class SocketPool:
         if is_connected:
             self._drop(self.connections.pop(address))
             self.machine.link_changed(address, LinkState.CONNECTING, now)
+        is_repeated = rotation.attempts[endpoint] > 1
         try:
             connection = DealerConnection(
                 self._open_context(),
@@ -222,6 +223,7 @@ class SocketPool:
                 self._credentials,
                 self.machine.accepts_fragments,
                 self._failure_timeout_ms,
+                is_repeated,
             )
         except (zmq.ZMQError, ConfigError) as error:
             self.machine.link_failed(address, str(error))

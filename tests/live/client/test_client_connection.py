@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
+from os import urandom
 
 import pytest
 import zmq
 
 from kvbus.client.machine.node_selection import LinkState
+from kvbus.client.machine.retrying_machine import new_machine
+from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.connection import DealerConnection
 from kvbus.client.transport.credentials import Credentials
+from kvbus.client.transport.sockets import SocketPool
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 
@@ -72,3 +77,22 @@ def test_lost_connection_never_reaches_a_new_node_at_the_same_address(context: C
         assert not node.poll(300)
         assert not connection.send(b"after")
     connection.close()
+
+
+@pytest.mark.parametrize(("failure_timeout_ms", "repeated"), [(1000, (1000, 4000)), (60_000, (60_000, 240_000))])
+def test_only_a_repeated_attempt_to_connect_gets_more_time(address, failure_timeout_ms, repeated) -> None:
+    settings, timeouts = ClientSettings(key="", failure_timeout_ms=failure_timeout_ms), []
+
+    def record(connection: DealerConnection) -> None:
+        timeouts.append((connection.socket.connect_timeout, connection.socket.handshake_ivl))
+
+    def has_tried_three_times() -> bool:
+        pool.reconcile()
+        for connection in list(pool.connections.values()):
+            pool.read_events(connection)
+        return len(timeouts) >= 3
+
+    machine = new_machine([address], settings, urandom, client_name="test", node_offset=0)
+    with closing(SocketPool(machine, record, lambda connection: None, settings)) as pool:
+        wait_for(has_tried_three_times, lambda: f"the attempts were {timeouts}", seconds=10, pause_seconds=0.005)
+    assert timeouts[:3] == [(1000, 2000), repeated, repeated]
