@@ -29,6 +29,7 @@ from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.page import Page
 from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.errors import ClientError, Corrupt, NoQuorum, UnknownKeyspace, Unsupported
+from kvbus.rejections import rejected_field
 
 _RETRY_SECONDS = 1.0
 _ATTEMPTS = 3
@@ -112,6 +113,8 @@ class Backup:
         # The keyspaces that had the marker of an unfinished restore before they were pinned.
         self._restoring: list[str] = []
         self._has_salvaged = self._has_salvaged_groups = False
+        # A long pause can delay more writes, so the backup asks for one only after a pause has run out.
+        self._needs_long_pause = False
         # The latest survey of a salvage. Each survey waits for the absent members, so later keyspaces reuse it.
         self._salvage_survey: Survey | None = None
 
@@ -324,7 +327,7 @@ class Backup:
         chosen = {partition: nodes[0] for partition, nodes in leaders.items()}
         if not self._options.each_group:
             nodes = sorted({node for each in leaders.values() for node in each})
-            requests = [single(AdminRequest(node, "pause", {"ks": keyspace}, _PAUSE_DEADLINE_MS)) for node in nodes]
+            requests = [self._pause(node, keyspace) for node in nodes]
             claims: list[tuple[int, int, str]] = []
             failure = "the leader of a Raft group has changed"
             for node, reply in zip(nodes, (yield Parallel(requests)), strict=True):
@@ -344,6 +347,16 @@ class Backup:
             ]
         )
         return pins, next((pinned.failure for pinned in pins if pinned.failure), "")
+
+    def _pause(self, node: str, keyspace: str) -> Procedure[Reply | ClientError]:
+        """Pause a leader's writes. Nodes up to version 0.9.0 have only the short pause."""
+        reply: Reply | ClientError
+        if self._needs_long_pause:
+            reply = yield AdminRequest(node, "pause", {"ks": keyspace, "long": True}, _PAUSE_DEADLINE_MS)
+            if not (isinstance(reply, ClientError) and rejected_field(reply) == "long"):
+                return reply
+        reply = yield AdminRequest(node, "pause", {"ks": keyspace}, _PAUSE_DEADLINE_MS)
+        return reply
 
     def _back_up_partitions(self, name: str, mode: str, survey: Survey) -> Procedure[Survey]:
         """Back up one keyspace, and take each partition from one of its owners.
@@ -479,6 +492,7 @@ class Backup:
             if isinstance(reply, ClientError):
                 return _Pinned(node, pin, (), (), {}, f"{node}: {reply.message}")
             if not reply.get("pending"):
+                self._needs_long_pause |= reply.get("pause_ended", False)
                 failure = f"{node}: {reply['reason']}" if len(reply["partitions"]) < len(partitions) else ""
                 self._loss_epoch, lost = max(self._loss_epoch, reply.get("loss_epoch", 0)), reply.get("lost", ())
                 return _Pinned(node, pin, reply["partitions"], reply["stale"], reply["keyspaces"], failure, lost)

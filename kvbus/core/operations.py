@@ -194,7 +194,7 @@ OPERATIONS: Mapping[str, OperationSpec] = {
     "admin.hotkeys": OperationSpec("node", "admin", ("sample", "ms")),
     "admin.repair": OperationSpec("node", "admin", ("partition",)),
     "admin.backup": OperationSpec("backup", "admin", ("taken_at_ms", "salvage")),
-    "admin.pause": OperationSpec("backup", "admin"),
+    "admin.pause": OperationSpec("backup", "admin", ("long",)),
     "admin.pin": OperationSpec("backup", "admin", ("pin", "partitions", "pause", "stale", "salvage"), feature="backup"),
     "admin.export": OperationSpec("backup", "admin", ("pin", "generation", "partition", "after", "typed")),
     "admin.unpin": OperationSpec("backup", "admin", ("pin",)),

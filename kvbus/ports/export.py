@@ -45,6 +45,10 @@ class Prepared(NamedTuple):
     reason: str = ""
 
 
+class PauseEnded(Prepared):
+    """The outcome of a request whose pause ended before the snapshot could be taken."""
+
+
 class Exporter(Protocol):
     """The part of a mode that supports backups."""
 
@@ -88,6 +92,15 @@ class Exporter(Protocol):
             pairs: Engine keys and their records, in key order.
             wall_ms: The current time, in Unix milliseconds.
         """
+        ...
+
+
+@runtime_checkable
+class LongPauser(Protocol):
+    """An exporter that offers a longer pause to a backup that has received :class:`PauseEnded`."""
+
+    def pause_long(self, now: float) -> tuple[int, Mapping[int, int]]:
+        """Stop proposing writes as :meth:`Exporter.pause` does, but for long enough to reach distant members."""
         ...
 
 

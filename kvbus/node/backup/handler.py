@@ -21,7 +21,7 @@ from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
 from kvbus.node.backup.pins import PageReader, Pin
-from kvbus.ports.export import CorruptionHandler, Exporter, PinRequest, Prepared, Salvager
+from kvbus.ports.export import CorruptionHandler, Exporter, LongPauser, PauseEnded, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext
 from kvbus.store.disk_reserve import reserve_of
 
@@ -77,7 +77,11 @@ class BackupHandler:
             self._release(_pin_id(fields), out)
             out.reply(call)
         elif call.op == "admin.pause":
-            number, terms = self._exporter(self._keyspace(fields)).pause(now)
+            exporter = self._exporter(self._keyspace(fields))
+            if fields.get("long") is True and isinstance(exporter, LongPauser):
+                number, terms = exporter.pause_long(now)
+            else:
+                number, terms = exporter.pause(now)
             _reply(call, {"pause": number, "terms": [[*each] for each in terms.items()]}, out)
         else:
             assert call.op == "admin.backup", f"{call.op} has no handler"
@@ -209,7 +213,8 @@ class BackupHandler:
             # Earlier versions of the command ignore ``lost``, but a stale partition makes their backup degraded too.
             fields = {"partitions": list(partitions), "stale": sorted({*stale, *pin.lost}), "reason": reason}
             losses = {"lost": list(pin.lost), "loss_epoch": pin.loss_epoch} if pin.loss_epoch else {}
-            _reply(call, {**fields, "keyspaces": keyspaces, **losses}, out)
+            pause = {"pause_ended": True} if isinstance(pin.prepared, PauseEnded) else {}
+            _reply(call, {**fields, "keyspaces": keyspaces, **losses, **pause}, out)
 
     def _export(self, call: Call, fields: Fields, now: float, out: Effects) -> None:
         pin = self.pins.get(_pin_id(fields))

@@ -27,7 +27,7 @@ from kvbus.core.backup.page import Page
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
-from kvbus.ports.export import PinRequest, Prepared
+from kvbus.ports.export import PauseEnded, PinRequest, Prepared
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import apply, expiry_of, read_record
@@ -36,6 +36,8 @@ from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.group_request import Gets
 
 PAUSE_SECONDS = 0.25
+LONG_PAUSE_SECONDS = 1.0
+"""The two rounds take two round trips, so a backup of distant members asks for this pause when the first runs out."""
 _CONFIRMATION_MS = 2000
 _PAUSE_BITS = 24
 _NOT_LEADER = "the leader of a Raft group has changed"
@@ -65,6 +67,7 @@ class CpExporter:
         # The backups that still need the current pause. Each has a number, and the terms of the groups that this node
         # led when that backup asked for the pause.
         self._paused_terms: dict[int, Mapping[int, int]] = {}
+        self._pause_seconds = PAUSE_SECONDS
 
     def exportable(self) -> list[int]:
         """Return the partitions that this node leads."""
@@ -73,8 +76,15 @@ class CpExporter:
 
     def pause(self, now: float) -> tuple[int, Mapping[int, int]]:
         """Hold new writes for at most ``PAUSE_SECONDS``. A concurrent backup shares the pause without extending it."""
+        return self._pause(now, PAUSE_SECONDS)
+
+    def pause_long(self, now: float) -> tuple[int, Mapping[int, int]]:
+        """Hold new writes as :meth:`pause` does, for at most ``LONG_PAUSE_SECONDS``."""
+        return self._pause(now, LONG_PAUSE_SECONDS)
+
+    def _pause(self, now: float, seconds: float) -> tuple[int, Mapping[int, int]]:
         if not self._dispatcher.paused_until:
-            self._dispatcher.paused_until = now + PAUSE_SECONDS
+            self._dispatcher.paused_until, self._pause_seconds = now + seconds, seconds
             self._paused_terms.clear()
         number = next(self._pause_numbers)
         terms = self._paused_terms[number] = self._led_terms()
@@ -165,20 +175,24 @@ class CpExporter:
         confirmation.remaining -= 1
         if confirmation.remaining:
             return
-        request, failure = confirmation.request, confirmation.failure or self._invalid_reason(confirmation, now)
-        confirmation.on_prepared(Prepared((), reason=failure) if failure else Prepared(request.partitions))
-        if request.pause is not None:
-            self._paused_terms.pop(request.pause, None)
+        confirmation.on_prepared(self._outcome(confirmation, now))
+        if confirmation.request.pause is not None:
+            self._paused_terms.pop(confirmation.request.pause, None)
         if not self._paused_terms and now < self._dispatcher.paused_until:
             self._dispatcher.paused_until = now
             out.wake(now)
 
-    def _invalid_reason(self, confirmation: _Confirmation, now: float) -> str:
-        """Return why a snapshot that is taken now would be invalid, or an empty string."""
+    def _outcome(self, confirmation: _Confirmation, now: float) -> Prepared:
+        """Return the partitions that a snapshot may serve if it is taken now, or why it would be invalid."""
+        if confirmation.failure:
+            return Prepared((), reason=confirmation.failure)
         pause = confirmation.request.pause
         if pause is not None and (pause not in self._paused_terms or now >= self._dispatcher.paused_until):
-            return f"the leaders could not all be confirmed within {PAUSE_SECONDS * 1000:.0f} ms"
-        return "" if confirmation.terms.items() <= self._led_terms().items() else _NOT_LEADER
+            reason = f"the leaders could not all be confirmed within {self._pause_seconds * 1000:.0f} ms"
+            return PauseEnded((), reason=reason)
+        if confirmation.terms.items() <= self._led_terms().items():
+            return Prepared(confirmation.request.partitions)
+        return Prepared((), reason=_NOT_LEADER)
 
     def _led_terms(self) -> dict[int, int]:
         """Return the term of each group that this node leads and whose data it has."""

@@ -1,6 +1,7 @@
 """Backups of simulated clusters: their guarantees, the pause, pins, and the revisions after a restore."""
 
 from dataclasses import replace
+from itertools import permutations
 from random import Random
 
 import pytest
@@ -15,7 +16,8 @@ from kvbus.node.backup.pins import PAGE_RECORDS
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backups import Backups, ChainWrite, TakenBackup, backup_violation
 from kvbus.torture.swarm.session import Session
-from kvbus_modes.cp.export import PAUSE_SECONDS
+from kvbus.wire import request_options
+from kvbus_modes.cp.export import LONG_PAUSE_SECONDS, PAUSE_SECONDS
 from tests.sim.backups import NOW_MS, back_up, cluster, fill, perform, pins, prepare
 from tests.sim.flushed import KEYS, damage, flushed, value_of
 from tests.sim.node_requests import ask, refusal
@@ -153,7 +155,9 @@ def test_writes_resume_once_and_pins_expire_after_the_command_crashes():
     assert "expired" in refusal(ask(world, "n1", "admin.export", ks="bank", pin=b"p", partition=0))[1]
 
 
-def test_three_failed_pauses_suggest_each_group_which_works():
+def test_three_failed_pauses_suggest_each_group_which_works(monkeypatch):
+    # A node that was stopped for the whole long pause would lose its Raft groups, and the backup would succeed.
+    monkeypatch.setattr("kvbus_modes.cp.export.LONG_PAUSE_SECONDS", 0.3)
     world, pauses = cluster(), []
     rows = fill(world, "bank")
 
@@ -161,12 +165,72 @@ def test_three_failed_pauses_suggest_each_group_which_works():
         if request.operation == "pin" and request.node == "n1":
             pauses.append(request)
             world.pause("n1")
-            world.timeline.at(world.timeline.now + PAUSE_SECONDS, lambda: world.resume("n1"))
+            world.timeline.at(world.timeline.now + 0.3, lambda: world.resume("n1"))
 
-    with pytest.raises(NoQuorum, match=r"within 250 ms.*--each-group"):
+    with pytest.raises(NoQuorum, match=r"within 300 ms.*--each-group"):
         back_up(world, delay, keyspaces=["bank"])
     assert (len(pauses), pins(world)) == (3, 0)
     assert back_up(world, delay, keyspaces=["bank"], each_group=True)[1] == {"bank": rows}
+
+
+@pytest.mark.parametrize(("round_trip_seconds", "expected"), [(0.04, [None]), (0.3, [None, True])])
+def test_backup_asks_for_a_long_pause_only_after_the_short_one_has_run_out(round_trip_seconds, expected):
+    world, requests = cluster(), []
+    rows = fill(world, "bank")
+    world.network.separate(permutations(range(3), 2), round_trip_seconds / 2)
+    assert back_up(world, requests.append, keyspaces=["bank"])[1] == {"bank": rows}
+    assert [each.fields.get("long") for each in requests if (each.operation, each.node) == ("pause", "n1")] == expected
+
+
+def test_backup_keeps_the_short_pause_after_another_failure():
+    world, pauses = cluster(), []
+
+    def restart_n1_in_the_first_pause(request):
+        if request.operation == "pause" and request.node == "n2":
+            pauses.append(request.fields.get("long"))
+            if len(pauses) == 1:
+                world.kill("n1")
+                world.start("n1")
+
+    back_up(world, restart_n1_in_the_first_pause, keyspaces=["bank"])
+    assert pauses == [None, None]
+
+
+def test_member_that_rejects_the_long_pause_gets_the_short_one(monkeypatch):
+    monkeypatch.setitem(request_options._FIELDS, "admin.pause", request_options._FIELDS["admin.pause"] - {"long"})
+    world, pauses = cluster(), []
+    rows = fill(world, "bank")
+
+    def delay_first_pin(request):
+        if (request.operation, request.node) == ("pause", "n1"):
+            pauses.append(request.fields.get("long"))
+        elif (request.operation, request.node, len(pauses)) == ("pin", "n1", 1):
+            world.pause("n1")
+            world.timeline.at(world.timeline.now + PAUSE_SECONDS, lambda: world.resume("n1"))
+
+    assert back_up(world, delay_first_pin, keyspaces=["bank"])[1] == {"bank": rows}
+    assert pauses == [None, True, None]
+
+
+def test_abandoned_long_pause_only_delays_writes():
+    world = cluster()
+
+    def led_partitions():
+        return [ask(world, name, "admin.backup")["exportable"]["cp"] for name in world.names]
+
+    before = led_partitions()
+    with world.client("n1", keyspace="bank") as client:
+        client.put(b"connected", b"v")
+        connections = [world.open_plain_client(name) for name in world.names]
+        world.timeline.run(0.5)
+        begun = world.timeline.now
+        for connection in connections:
+            connection.ask({"op": "admin.pause", "ks": "bank", "long": True}, lambda reply: None, patience=2)
+        world.timeline.run(0.01)
+        client.put_many([(b"k%d" % number, b"v") for number in range(60)], raise_on_error=True)
+        assert world.timeline.now - begun == pytest.approx(LONG_PAUSE_SECONDS, abs=0.05)
+    world.timeline.run(3)
+    assert led_partitions() == before
 
 
 def test_owner_that_missed_writes_exports_them():
