@@ -7,10 +7,11 @@ from collections.abc import Callable
 from functools import wraps
 from inspect import Parameter, signature
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, cast
 
 import typer
 
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
@@ -78,6 +79,15 @@ class ClusterOptions(NamedTuple):
         from kvbus.client.url import parse_url
 
         return parse_url(connect).keyspace
+
+    def failure_timeout_ms(self) -> int:
+        """Return the ``failure_timeout_ms`` of the cluster URL, or the default."""
+        connect = self.or_environment().connect
+        if connect is None or not connect.startswith(_URL_SCHEME):
+            return DEFAULT_FAILURE_TIMEOUT_MS
+        from kvbus.client.url import split_options
+
+        return cast("int", split_options(connect)[1].get("failure_timeout_ms", DEFAULT_FAILURE_TIMEOUT_MS))
 
     def local_folder(self) -> Path | None:
         """Return the directory of the local cluster that the options or the environment select, if any."""

@@ -17,6 +17,7 @@ import typer
 
 from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.client.api.member_id import ANY_MEMBER, Expected, MemberId
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.addresses import is_wildcard
 from kvbus.errors import UnknownKeyspace
@@ -367,7 +368,8 @@ def connected(
     expected = expected_members(cluster)
     for number, address in enumerate(candidates):
         if listens(address):
-            with _opened(candidates[number:], expected, keyspace, routing, key_for(cluster)) as connection:
+            key, timeout_ms = key_for(cluster), cluster.failure_timeout_ms()
+            with _opened(candidates[number:], expected, keyspace, routing, key, timeout_ms) as connection:
                 yield connection
             return
     folder = cluster.local_folder()
@@ -386,12 +388,17 @@ def connected_to(target: Target) -> Generator[ClusterConnection]:
 
 @contextmanager
 def _opened(
-    candidates: Sequence[str], expected: Expected, keyspace: str, routing: Routing, key: str | Path | None
+    candidates: Sequence[str],
+    expected: Expected,
+    keyspace: str,
+    routing: Routing,
+    key: str | Path | None,
+    failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS,
 ) -> Generator[ClusterConnection]:
     from kvbus.cli.quorum_failover import FailoverClient
 
     hosts = ",".join(each.removeprefix("tcp://") for each in candidates)
-    url = f"kvbus://{hosts}/{quote(keyspace, safe='', errors='replace')}"
+    url = f"kvbus://{hosts}/{quote(keyspace, safe='', errors='replace')}?failure_timeout_ms={failure_timeout_ms}"
     with FailoverClient.from_url(url, routing=routing, expected=expected, key=key) as client:
         # With topology routing, the client chooses another node by itself.
         if routing == "direct" and len(candidates) > 1:

@@ -10,11 +10,10 @@ from typing import Any, Literal, NoReturn
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.procedures import PICKLING_ADVICE
 from kvbus.client.url import checked_failure_timeout
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 Routing = Literal["topology", "direct"]
-
-DEFAULT_FAILURE_TIMEOUT_MS = 1000
 
 _ALWAYS_PASSED = ("keyspace", "deadline_ms", "routing", "packing", "expected", "key")
 """The constructor of a subclass must accept these arguments. It may be older than the other options."""

@@ -11,6 +11,7 @@ from socket import inet_aton
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import ConfigError
@@ -24,7 +25,7 @@ _SCHEME = "kvbus://"
 _HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
 _OPTIONS = f"routing=direct, retry_writes=true or false, failure_timeout_ms, and deadline_ms=1 to {MAX_DEADLINE_MS}"
-_FAILURE_TIMEOUTS_MS = range(1000, 60_001)
+_FAILURE_TIMEOUTS_MS = range(DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS + 1)
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 

@@ -101,6 +101,7 @@ class _Validator:
             rejoin=settings.cluster.rejoin,
             existing=settings.cluster.existing,
             client_domain=settings.node.client_domain or "",
+            failure_timeout_ms=settings.node.failure_timeout_ms,
         )
 
     def _credentials_removed(self) -> bool:

@@ -9,6 +9,7 @@ from hashlib import sha256
 from itertools import islice, product
 
 from kvbus.config.schema import MemberEntry
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import PERMANENT_SETTINGS, non_default_settings
 from kvbus.core.topology import Member
@@ -83,6 +84,8 @@ class NodeConfig:
     """If True, a node without data never founds a cluster. It joins through the other ``members`` instead."""
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
+    failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS
+    """The shortest election timeout. The other timeouts after which a peer counts as failed are multiples of it."""
     file_keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     """The keyspaces as the file defines them, before the cluster's later additions and changes were applied."""
     founders: tuple[Member, ...] = ()
@@ -172,6 +175,7 @@ class NodeConfig:
                 "name": self.name, "data_dir": self.data_dir, "dc": me.dc, "rack": me.rack, "weight": me.weight,
                 **({"host": host} if self.join else {}),
                 **({"client_domain": self.client_domain} if self.client_domain else {}),
+                "failure_timeout_ms": self.failure_timeout_ms,
             },
             "listen": asdict(self.listen),
             "cluster": {

@@ -30,6 +30,7 @@ from pydantic import (
 )
 
 from kvbus.core.capabilities import Capabilities
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
@@ -99,6 +100,9 @@ class NodeSection(Section):
     host: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_.:-]+$")
     """The host that a joining node advertises when it listens on all addresses of its machine."""
     client_domain: str | None = Field(default=None, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9_.-]*$")
+    failure_timeout_ms: int = Field(
+        default=DEFAULT_FAILURE_TIMEOUT_MS, ge=DEFAULT_FAILURE_TIMEOUT_MS, le=MAX_FAILURE_TIMEOUT_MS
+    )
 
 
 class ListenSection(Section):

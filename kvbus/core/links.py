@@ -26,6 +26,7 @@ class Links(PeerHealth, Backpressure, Acceptance):
         waiting_bytes: The backpressure limit. A peer with more unacknowledged bytes of writes receives no further
             writes until its backlog has fallen to half of the limit.
         dc: This node's data centre. Replicas in it are preferred.
+        failure_timeout_seconds: The setting of which the timeouts for hung peers and for elections are multiples.
     """
 
     def __init__(
@@ -38,8 +39,17 @@ class Links(PeerHealth, Backpressure, Acceptance):
         hedge_first: float = 0.05,
         waiting_bytes: int = 64 << 20,
         dc: str = "",
+        failure_timeout_seconds: float = 1.0,
     ) -> None:
-        super().__init__(me, count, silent_after=silent_after, hedge_floor=hedge_floor, hedge_first=hedge_first, dc=dc)
+        super().__init__(
+            me,
+            count,
+            silent_after=silent_after,
+            hedge_floor=hedge_floor,
+            hedge_first=hedge_first,
+            dc=dc,
+            failure_timeout_seconds=failure_timeout_seconds,
+        )
         Backpressure.__init__(self, waiting_bytes)
         Acceptance.__init__(self, me)
 

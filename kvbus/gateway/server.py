@@ -41,7 +41,13 @@ async def running(settings: Settings) -> AsyncGenerator[Mapping[str, Address]]:
         sockets = {name: stack.enter_context(listen(at, f"--{name}")) for name, at in wanted.items() if at is not None}
 
         def connect(key: str | Path | None) -> AsyncClient:
-            return AsyncClient(settings.nodes, routing=settings.routing, expected=settings.expected, key=key)
+            return AsyncClient(
+                settings.nodes,
+                routing=settings.routing,
+                expected=settings.expected,
+                key=key,
+                failure_timeout_ms=settings.failure_timeout_ms,
+            )
 
         users = Users.load(settings.users, settings.key, connect)
         stack.push_async_callback(users.close)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.settings import Routing
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 
@@ -89,6 +90,7 @@ class Settings:
     """Whether Redis clients may run Lua scripts."""
     routing: Routing = "topology"
     """With ``"direct"``, all requests go to the first of ``nodes`` that is reachable."""
+    failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS
 
     def __post_init__(self) -> None:
         if self.redis is None and self.http is None:

@@ -161,7 +161,10 @@ def _context(
 ) -> ModeContext:
     """Create the context that all modes share, including the node's links."""
     me = topology.index[config.name]
-    links = Links(me, len(topology.members), dc=topology.members[me].dc)
+    timeout_seconds, dc = config.failure_timeout_ms / 1000, topology.members[me].dc
+    links = Links(
+        me, len(topology.members), silent_after=timeout_seconds / 2, dc=dc, failure_timeout_seconds=timeout_seconds
+    )
     has_peers = topology.member_mask != 1 << me
     if identity.divergence:
         links.record_divergence(divergence_advice(config.name, identity.divergence))

@@ -275,7 +275,12 @@ class Server:
         config, directory, handshake = self._config, self._directory, assembly.handshake
         keys, limits = Path(config.keys) if config.keys else None, config.limits
         return ZmqTransport(
-            NetworkSettings(listen=listen, keys=keys, faults_enabled=config.faults_enabled),
+            NetworkSettings(
+                listen=listen,
+                keys=keys,
+                faults_enabled=config.faults_enabled,
+                failure_timeout_ms=config.failure_timeout_ms,
+            ),
             ClientSide(
                 request_queue=assembly.request_queue,
                 request_bytes=limits.request_bytes,

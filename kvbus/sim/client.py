@@ -14,8 +14,9 @@ from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.state_machine import SWEEP_SECONDS
-from kvbus.client.settings import DEFAULT_FAILURE_TIMEOUT_MS, ClientSettings
+from kvbus.client.settings import ClientSettings
 from kvbus.client.sync.operations import BlockingOperations
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import RequestTimeout
 from kvbus.sim.network import SILENCE_SECONDS, Network, SimConnection

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,6 +16,7 @@ from kvbus.client.settings import ClientSettings, Routing
 from kvbus.config.data_centres import Sites, least_populated_dc
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.faults.partition_spec import LinkDirection, parse_partition
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.placement.tags import key_partition
 from kvbus.core.topology import Member, Topology
@@ -34,7 +36,7 @@ from kvbus.sim.chosen_documents import ChosenDocuments
 from kvbus.sim.client import ClientShell, SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.handshakes import PeerHandshakes
-from kvbus.sim.network import BadLine, Network
+from kvbus.sim.network import SILENCE_SECONDS, BadLine, Network
 from kvbus.sim.plain_client import PlainClient
 from kvbus.sim.process import STALLED_SYNC_SECONDS, Process
 from kvbus.sim.slow_process import SlowProcess
@@ -82,6 +84,7 @@ class World:
         slow_cpus: Whether steps take virtual time, so that the cluster can be overloaded.
         racks: The rack of each node by name, also for the nodes that join later. The default rack is ``r1``.
         process_class: The class of the nodes' processes, for another model of the CPU than that of ``slow_cpus``.
+        failure_timeouts_ms: The ``failure_timeout_ms`` of each node by name, if it is not the default.
     """
 
     def __init__(
@@ -110,6 +113,7 @@ class World:
         slow_cpus: bool = False,
         racks: Mapping[str, str] | None = None,
         process_class: type[Process] | None = None,
+        failure_timeouts_ms: Mapping[str, int] | None = None,
     ) -> None:
         self.rng, self.timeline, self.trace = Random(seed), Timeline(), Trace()
         self.network = Network(self.timeline, self.rng)
@@ -118,6 +122,7 @@ class World:
         configured = keyspaces or {DEFAULT_KEYSPACE: Keyspace(name=DEFAULT_KEYSPACE, n=n, r=min(2, n), w=min(2, n))}
         self._keyspaces = configured
         self._racks = racks or {}
+        self._failure_timeouts_ms = defaultdict(lambda: DEFAULT_FAILURE_TIMEOUT_MS, failure_timeouts_ms or {})
         members = tuple(_member(name, sites) for name in self.names)
         members = tuple(replace(each, rack=self._racks.get(each.name, each.rack)) for each in members)
         self._clients: dict[int, ClientShell | PlainClient] = {}
@@ -692,7 +697,13 @@ class World:
 
     def _add(self, name: str, topology: Topology, join: Join | None = None) -> Process:
         me = topology.index[name]
-        config = replace(self._config, name=name, data_dir=name, join=("a member",) if join else ())
+        config = replace(
+            self._config,
+            name=name,
+            data_dir=name,
+            join=("a member",) if join else (),
+            failure_timeout_ms=self._failure_timeouts_ms[name],
+        )
         process = self.processes[name] = self._process_of[me] = self._process_class(
             config, topology, self.timeline, self.rng, self.trace,
             send_peer=partial(self._send_peer, me), send_reply=partial(self._send_reply, me),
@@ -721,11 +732,16 @@ class World:
         for peer in map(NodeIndex, range(len(topology.members))):
             is_member = topology.member_mask >> peer & 1
             if peer != me and is_member and peer not in process.peers:
+                # Either end closes a silent connection.
+                timeout_ms = min(
+                    process.config.failure_timeout_ms, self._failure_timeouts_ms[topology.members[peer].name]
+                )
                 process.peers[peer] = self.network.connect(
                     me if end is None else end,
                     peer,
                     greet=partial(self._handshakes.greet, process, peer),
                     on_change=partial(process.on_link_changed, peer),
+                    silence_seconds=SILENCE_SECONDS * timeout_ms / DEFAULT_FAILURE_TIMEOUT_MS,
                 )
             elif peer in process.peers and not is_member:
                 self.network.disconnect(process.peers.pop(peer))

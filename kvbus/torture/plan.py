@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
+from itertools import cycle
 from typing import Any, Literal, cast
 
 from kvbus.config.data_centres import WITNESS, Sites
@@ -43,7 +44,10 @@ WORKLOADS = (
     "retry_writes", "hot_key",
 )  # fmt: skip
 """The workloads that a swarm plan may run in addition to puts and gets."""
-_SWARM_FIELDS = ("spare_nodes", "layout", "workloads", "copysets", "small_logs", "tiny_levels", "racks", "sync")
+_SWARM_FIELDS = (
+    "spare_nodes", "layout", "workloads", "copysets", "small_logs", "tiny_levels", "racks", "sync", "mixed_timeouts",
+)  # fmt: skip
+_MIXED_TIMEOUTS_MS = (1000, 5000, 2000)
 _SWARM_FAULTS = (
     "force_remove",
     "add_keyspace",
@@ -159,11 +163,12 @@ class Plan:
 
     In an overload plan, ``rate`` applies to the light clients, and ``keys`` is the batch size of the heavy clients.
 
-    A swarm plan has eight more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
+    A swarm plan has nine more fields. ``spare_nodes`` is the number of nodes that may join later. ``layout`` lists the
     data centres, such as ``"east=2,west=2,north=witness"``. ``workloads`` is a subset of :data:`WORKLOADS`.
     ``copysets`` selects the placement with few replica sets. ``small_logs`` makes lagging members catch up from the
     Raft archive. ``racks`` is the number of racks that the initial members are in, or 0 if all nodes share one.
     ``sync`` is the durability setting. ``tiny_levels`` makes a few kilobytes reach every kind of compaction.
+    ``mixed_timeouts`` gives the nodes different failure timeouts.
     """
 
     seed: int
@@ -186,6 +191,7 @@ class Plan:
     tiny_levels: bool = False
     racks: int = 0
     sync: Literal["batch", "interval", "none"] = "batch"
+    mixed_timeouts: bool = False
 
     def names(self) -> list[str]:
         """Return the names of the initial members, followed by the names of the nodes that may join later."""
@@ -214,6 +220,10 @@ class Plan:
         """Return the rack of each node. The initial members fill the racks in turn, and the others share a new rack."""
         names = self.names() if self.racks else []
         return {name: f"r{(at % self.racks if at < self.nodes else self.racks) + 1}" for at, name in enumerate(names)}
+
+    def failure_timeouts_ms(self) -> dict[str, int]:
+        """Return the ``failure_timeout_ms`` of each node, or nothing if all nodes have the default."""
+        return dict(zip(self.names(), cycle(_MIXED_TIMEOUTS_MS), strict=False)) if self.mixed_timeouts else {}
 
     def to_json(self) -> str:
         """Return the plan as a JSON document."""

@@ -82,6 +82,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         tombstone_grace_seconds=OVERLOAD_GRACE_SECONDS if is_overload else _GRACE_SECONDS,
         sites=plan.site_layout(), racks=plan.rack_layout(), prunable_actors=_PRUNABLE_ACTORS,
         repair_far_bytes_s=_WAN_REPAIR_BYTES_S, raft_log_bytes=_SMALL_LOG_BYTES if plan.small_logs else None,
+        failure_timeouts_ms=plan.failure_timeouts_ms(),
     )  # fmt: skip
     watch(world)
     scenario, counters = _scenario(plan, world), CounterCheck(world)

@@ -128,6 +128,7 @@ def gateway(
             hosts=[name.strip().lower().removesuffix(".") for name in allow_host or ()],
             expected=expected_members(cluster),
             routing="direct" if routing is RoutingChoice.DIRECT else "topology",
+            failure_timeout_ms=cluster.failure_timeout_ms(),
         )
         raise_open_files_limit()
         configure_logs("gateway")

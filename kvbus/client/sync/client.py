@@ -55,7 +55,7 @@ class Client(BlockingOperations):
             variable ``KVBUS_KEY``. An empty string means no credentials.
         retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known or their deadline
             has passed. Each write takes effect at most once. Writes to AP keyspaces are never repeated.
-        failure_timeout_ms: How long a node may leave a heartbeat unanswered, from 1,000 to 60,000 milliseconds. The
+        failure_timeout_ms: How long a node may leave a heartbeat unanswered, from 1,000 to 20,000 milliseconds. The
             client then closes the connection, and the writes in flight on it fail with an unknown outcome.
 
     Raises:
@@ -128,7 +128,7 @@ class Client(BlockingOperations):
                 variable ``KVBUS_KEY``. An empty string means no credentials.
             retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
             failure_timeout_ms: How long a node may leave a heartbeat unanswered before the client closes the
-                connection, from 1,000 to 60,000 milliseconds.
+                connection, from 1,000 to 20,000 milliseconds.
 
         Returns:
             The new client.

@@ -13,8 +13,8 @@ from struct import Struct
 import zmq
 
 from kvbus.client.machine.node_selection import LinkState
-from kvbus.client.settings import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.client.transport.credentials import Credentials, Failure
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.errors import ConfigError
 from kvbus.wire.fragments import CLIENT_MARKER, FRAGMENT_BYTES, split
 

@@ -18,7 +18,7 @@ from kvbus.core.health.own_pauses import IDLE_SECONDS
 from kvbus.core.health.peers import PeerHealth
 from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.health.signals import (
-    HUNG_SECONDS,
+    HUNG_TIMEOUTS,
     LATE_PROBES,
     NARROW_SECONDS,
     RECENT_CHECKS,
@@ -180,7 +180,7 @@ class HangDetector:
             state.waited_seconds = None
         elif state.waited_seconds is not None:
             state.waited_seconds += seconds
-            timeout_seconds = HUNG_SECONDS + links.delays.get(peer, 0.0)
+            timeout_seconds = HUNG_TIMEOUTS * links.failure_timeout_seconds + links.delays.get(peer, 0.0)
             self.failing |= (state.waited_seconds >= timeout_seconds) << peer
             has_timed_out = state.waited_seconds >= timeout_seconds + state.pause_seconds and not links.is_hung(peer)
         if now >= state.paused_at + _PAUSE_MEMORY_SECONDS:

@@ -84,11 +84,20 @@ class PeerHealth:
     """
 
     def __init__(
-        self, me: NodeIndex, count: int, *, silent_after: float, hedge_floor: float, hedge_first: float, dc: str
+        self,
+        me: NodeIndex,
+        count: int,
+        *,
+        silent_after: float,
+        hedge_floor: float,
+        hedge_first: float,
+        dc: str,
+        failure_timeout_seconds: float,
     ) -> None:
         self.me = me
         self.dc = dc
         self.silent_after = silent_after
+        self.failure_timeout_seconds = failure_timeout_seconds
         self.own_pauses = OwnPauses()
         self._postponed_until = -inf
         # No peer can become silent, and no congestion can end, before this time.

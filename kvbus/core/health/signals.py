@@ -4,7 +4,7 @@
 signal     threshold                             duration                   effect                      detector
 =========  ====================================  =========================  ==========================  =============
 down       the connection is lost                until a new handshake      Requests skip the peer.     the transport
-hung       no frame for ``HUNG_SECONDS`` after   until a frame arrives      The link counts as down.    hang_detector
+hung       no frame for ``HUNG_TIMEOUTS`` after  until a frame arrives      The link counts as down.    hang_detector
            a probe
 silent     no response, or no acknowledgement    until it arrives           ``SILENT``. Requests do     peers
            of a write, for ``silent_after``                                 not wait for the peer.
@@ -26,7 +26,10 @@ from __future__ import annotations
 
 from enum import Enum, IntEnum
 
-HUNG_SECONDS = 1.75
+DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS = 1000, 20_000
+"""The range of ``failure_timeout_ms``. A socket's TTL is up to three times as long, and libzmq overflows above 65 s."""
+HUNG_TIMEOUTS = 1.75
+"""The multiple of the failure timeout after which a peer is hung."""
 UNANSWERED_PROBES, LATE_PROBES, RECENT_CHECKS = 3, 4, 8
 """A peer is slow if its probe was unanswered, or late, at this many of the recent checks. Late also includes a lag."""
 LAG_SECONDS = 0.1

@@ -13,6 +13,7 @@ from math import inf
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.runtime.transport.sockets import Log, has_message
 from kvbus.system.dns import Resolver
 
@@ -20,7 +21,7 @@ from kvbus.system.dns import Resolver
 # wait doubles each time that all addresses have been tried.
 _FIRST_PAUSE_SECONDS = 2.0
 _FIRST_MULTI_ADDRESS_PAUSE_SECONDS = 0.5
-_MAX_PAUSE_SECONDS = 4.0
+_MAX_PAUSE_TIMEOUTS = 4
 _MAX_DOUBLINGS = 3
 # Connection attempts are monitored too. A disconnect event does not say which connection closed, but the next event
 # shows whether the socket is still connected.
@@ -43,10 +44,17 @@ class Dialer:
     """
 
     def __init__(
-        self, resolver: Resolver, log: Log, socket: zmq.Socket[bytes], address: str, set_keys: SetKeys = no_keys
+        self,
+        resolver: Resolver,
+        log: Log,
+        socket: zmq.Socket[bytes],
+        address: str,
+        set_keys: SetKeys = no_keys,
+        failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS,
     ) -> None:
         self._resolver = resolver
         self._set_keys = set_keys
+        self._max_pause_seconds = _MAX_PAUSE_TIMEOUTS * failure_timeout_ms / 1000
         self._dials = 0
         self._log = log
         self._socket = socket
@@ -142,7 +150,7 @@ class Dialer:
         count = len(self._endpoints)
         first = _FIRST_MULTI_ADDRESS_PAUSE_SECONDS if count > 1 else _FIRST_PAUSE_SECONDS
         doublings = min(self._attempts // max(1, count), _MAX_DOUBLINGS)
-        return min(first * 2.0**doublings, _MAX_PAUSE_SECONDS)
+        return min(first * 2.0**doublings, self._max_pause_seconds)
 
     def _dial(self, endpoint: str) -> None:
         self._disconnect()

@@ -18,12 +18,13 @@ import select
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from struct import Struct
 
 import zmq
 from zmq import zmq_poll
 
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.errors import ConfigError
 
 Log = Callable[[str, dict[str, object]], None]
@@ -48,6 +49,11 @@ class SocketSettings:
     message_bytes: int = 16 << 20
     high_water: int = 4096
     client_backlog: int = 1024
+
+    def for_failure_timeout(self, timeout_ms: int) -> SocketSettings:
+        """Return these settings with their timeouts raised in the same ratio as ``[node] failure_timeout_ms``."""
+        names = ("heartbeat_timeout_ms", "heartbeat_ttl_ms", "connect_timeout_ms", "handshake_ms")
+        return replace(self, **{name: getattr(self, name) * timeout_ms // DEFAULT_FAILURE_TIMEOUT_MS for name in names})
 
 
 def open_context() -> zmq.Context[zmq.Socket[bytes]]:

@@ -16,6 +16,7 @@ import zmq
 from zmq import zmq_poll
 
 from kvbus.core.faults.link_rules import MAX_HANG_MS
+from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Tick
@@ -86,12 +87,14 @@ class NetworkSettings:
         keys: The directory of the cluster's credentials. If it is None, all traffic is in plain text.
         faults_enabled: Whether clients may inject faults into this node's links.
         resolve: The function that resolves host names. It may block.
+        failure_timeout_ms: The setting of which the timeouts of the connections to peers are multiples.
     """
 
     listen: Addresses
     keys: Path | None = None
     faults_enabled: bool = False
     resolve: Resolve = resolve
+    failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -149,9 +152,11 @@ class ZmqTransport:
             heartbeat_ttl_ms=_CLIENT_TIMEOUT_MS,
         )
         peer_settings = SocketSettings(message_bytes=MAX_FRAME_BYTES, high_water=_MAX_QUEUED_FRAGMENTS)
+        peer_settings = peer_settings.for_failure_timeout(network.failure_timeout_ms)
+        self._gossip_settings = _GOSSIP.for_failure_timeout(network.failure_timeout_ms)
         self._client_socket = open_socket(self._context, zmq.ROUTER, client_settings)
         self._peer_socket = open_socket(self._context, zmq.ROUTER, peer_settings)
-        publisher = open_socket(self._context, zmq.PUB, _GOSSIP)
+        publisher = open_socket(self._context, zmq.PUB, self._gossip_settings)
         try:
             self._authenticator = None if keys is None else Authenticator(self._context, keys, log)
             if self._authenticator is not None:
@@ -183,7 +188,9 @@ class ZmqTransport:
         peer_port = PeerPort if self._faults is None else partial(FaultyPeerPort, self._faults)
         gossip_port = GossipPort if self._faults is None else partial(FaultyGossipPort, self._faults)
         set_keys = no_keys if self._authenticator is None else self._authenticator.keys.configure_client
-        self._dialer = partial(Dialer, Resolver(network.resolve), log, set_keys=set_keys)
+        self._dialer = partial(
+            Dialer, Resolver(network.resolve), log, set_keys=set_keys, failure_timeout_ms=network.failure_timeout_ms
+        )
         self._client_port = ClientPort(
             self._client_socket, request_queue, client_side.reply_bytes, metrics, self._connections
         )
@@ -249,7 +256,7 @@ class ZmqTransport:
         if addresses is not None:
             self._addresses[peer] = addresses
             self._peer_port.open(peer, member.peer)
-            socket = open_socket(self._context, zmq.SUB, _GOSSIP)
+            socket = open_socket(self._context, zmq.SUB, self._gossip_settings)
             self._gossip_port.open(peer, Subscription(socket, self._dialer(socket, member.gossip)))
 
     def receive(self, tick: Tick) -> None:

@@ -54,7 +54,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         layout=layout, partitions=partitions, raft_groups=min(partitions, rng.choice((1, 2, 2, 4))), seconds=seconds,
         keys=4, workloads=_draw_workloads(rng), copysets=Random(f"copysets {seed}").random() < 0.5,
         small_logs=Random(f"small logs {seed}").random() < 0.3,
-        tiny_levels=Random(f"tiny levels {seed}").random() < 0.5,
+        tiny_levels=Random(f"tiny levels {seed}").random() < 0.5, mixed_timeouts=seed % 2 == 1,
     )  # fmt: skip
     racks_rng = Random(f"racks {seed}")
     if nodes >= _MIN_NODES_WITH_RACKS and not layout and racks_rng.random() < 1 / 2:

@@ -46,7 +46,7 @@ from kvbus.torture.workloads.watcher import Watcher
 _POLL_SECONDS = 0.5
 _RECOVERY_SECONDS = 240.0
 _CONVERGENCE_SECONDS = 60.0
-_ELECTION_SECONDS = 4.0
+_ELECTION_TIMEOUTS = 4
 _REGISTER_CLIENTS = 3
 _EXPECTED_ERRORS = (*invariants.FAULT_ERRORS, "conflict", "unknown_keyspace", "stale_epoch")
 
@@ -239,7 +239,8 @@ class SwarmScenario:
         if not self._check_keyspace_modes().passed:
             return
         self._connect()
-        timeline.run(_ELECTION_SECONDS)
+        timeout_ms = max(process.config.failure_timeout_ms for process in self._world.processes.values())
+        timeline.run(_ELECTION_TIMEOUTS * timeout_ms / 1000)
         self._world.timeline.poll(_CONVERGENCE_SECONDS, self._has_converged)
         if self._has_backups:
             self._world.timeline.poll(_RECOVERY_SECONDS, lambda: not self._backups.running)

@@ -47,7 +47,6 @@ from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_modes.cp.rebalancing.frames import read_transfer_request
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 
-TIMING = Timing()
 _LEARNER_COUNTER_BITS = 16
 """The number of low bits in a learner's learner generation that are used as a counter.
 
@@ -72,6 +71,7 @@ class Replicas:
         self._me, self._topology = context.me, context.topology
         self.engine = context.engine
         self._links = context.links
+        self.timing = Timing(election_seconds=context.links.failure_timeout_seconds)
         self.is_time_disputed = context.is_time_disputed
         # The output of all groups, which accumulates until the end of the step.
         self.output = Output()
@@ -163,7 +163,7 @@ class Replicas:
             self._log,
             now,
             random=Random(f"{self._me} {self._context.incarnation} {group_id}"),
-            timing=TIMING,
+            timing=self.timing,
             incarnation=self._incarnation,
             move_epoch=move_epoch,
             delays=self._links.delays,
@@ -339,8 +339,8 @@ class Replicas:
         Regular polls are aligned to multiples of their interval, but a timer fires at its exact time. Nodes on one
         machine share a clock, so aligned timers would make them start their elections simultaneously.
         """
-        self._earliest_poll_at = next_period(now, TIMING.heartbeat_seconds)
-        idle_poll_at = next_period(now, TIMING.idle_heartbeat_seconds)
+        self._earliest_poll_at = next_period(now, self.timing.heartbeat_seconds)
+        idle_poll_at = next_period(now, self.timing.idle_heartbeat_seconds)
         is_busy = due_at < idle_poll_at or self._apply_blocked or self._background_at < inf
         self._poll_at = self._earliest_poll_at if is_busy else idle_poll_at
         if now < due_at:

@@ -79,7 +79,7 @@ def test_lost_connection_never_reaches_a_new_node_at_the_same_address(context: C
     connection.close()
 
 
-@pytest.mark.parametrize(("failure_timeout_ms", "repeated"), [(1000, (1000, 4000)), (60_000, (60_000, 240_000))])
+@pytest.mark.parametrize(("failure_timeout_ms", "repeated"), [(1000, (1000, 4000)), (20_000, (20_000, 80_000))])
 def test_only_a_repeated_attempt_to_connect_gets_more_time(address, failure_timeout_ms, repeated) -> None:
     settings, timeouts = ClientSettings(key="", failure_timeout_ms=failure_timeout_ms), []
 

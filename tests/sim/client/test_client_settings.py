@@ -61,9 +61,9 @@ def test_the_constructor_of_a_subclass_can_use_the_simulated_cluster(kvbus_clust
 
 
 @both_clients
-@pytest.mark.parametrize("value", [999, 60_001, -1, 1500.5, True, None, "5s", ""])
+@pytest.mark.parametrize("value", [999, 20_001, -1, 1500.5, True, None, "5s", ""])
 def test_an_invalid_failure_timeout_is_refused_with_its_range(client_type, value):
-    message = "^failure_timeout_ms is invalid; set it to a whole number from 1000 to 60000, or omit it$"
+    message = "^failure_timeout_ms is invalid; set it to a whole number from 1000 to 20000, or omit it$"
     with pytest.raises(ConfigError, match=message):
         client_type("127.0.0.1:1", failure_timeout_ms=value)
     with pytest.raises(ConfigError, match=message):
@@ -71,7 +71,7 @@ def test_an_invalid_failure_timeout_is_refused_with_its_range(client_type, value
 
 
 @pytest.mark.kvbus(mode="sim", nodes=1)
-@pytest.mark.parametrize(("timeout_ms", "pause_seconds"), [(1000, 0.9), (5000, 4.9), (60_000, 59)])
+@pytest.mark.parametrize(("timeout_ms", "pause_seconds"), [(1000, 0.9), (5000, 4.9), (20_000, 19)])
 def test_a_write_outlasts_a_pause_only_within_the_failure_timeout(kvbus_cluster, timeout_ms, pause_seconds):
     world = kvbus_cluster.world
 

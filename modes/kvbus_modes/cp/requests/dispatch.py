@@ -37,7 +37,7 @@ from kvbus_modes.cp import frames
 from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.raft.entries import Outcome, expiry_of, is_removed, removal
 from kvbus_modes.cp.raft.full_disks import touched_bytes
-from kvbus_modes.cp.replicas import TIMING, Replicas
+from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.counters import GetRecords
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import (
@@ -53,7 +53,7 @@ from kvbus_modes.cp.requests.new_data import keep_deletes, new_data_bytes
 from kvbus_modes.cp.requests.pending import OnResponse, PendingRequest, Phase
 from kvbus_modes.cp.requests.proposals import LimitsOf, Proposal, ProposalBuilder
 
-LEADERLESS_SECONDS = 3 * TIMING.election_seconds
+_LEADERLESS_ELECTIONS = 3
 _RETRY_SECONDS = 0.02
 _SCANNED_RECORDS = 1000
 """Once the scans of a step have read this many records, the others wait, so that they do not delay further requests."""
@@ -72,6 +72,7 @@ class Dispatcher:
         self._me = links.me
         self._topology = topology
         self._replicas = replicas
+        self._leaderless_seconds = _LEADERLESS_ELECTIONS * replicas.timing.election_seconds
         self._output = replicas.output
         self._full_disks = replicas.full_disks
         self._batch_ids = batch_ids
@@ -617,7 +618,7 @@ class Dispatcher:
         self._links.expect_response(peer, now)
 
     def _is_leaderless(self, group_id: int, now: float) -> bool:
-        return now - self._replicas.groups[group_id].leader_active_at(now) >= LEADERLESS_SECONDS
+        return now - self._replicas.groups[group_id].leader_active_at(now) >= self._leaderless_seconds
 
     def _is_stranded(self, request: PendingRequest) -> bool:
         """Return whether this node has proposed a write, and has since lost both its leadership and its majority.
