@@ -22,6 +22,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from heapq import heappop, heappush
+from itertools import islice
 from math import inf
 from typing import Any, NamedTuple, cast
 
@@ -410,6 +411,8 @@ class NodeWatch:
         self._delivers = delivers_initial
         # The keys whose last read returned an older state than the watch has delivered.
         self._behind: set[bytes] = set()
+        # The keys that the node has reported as written and that have not been read since, with the oldest write first.
+        self._backlog: dict[bytes, None] = {}
         # A heap of the times at which to reread keys, because the node may not report that a value has expired. A key
         # may be in the heap several times. Only the entry that matches ``_reread_at`` counts.
         self._rereads: list[tuple[float, bytes]] = []
@@ -439,15 +442,19 @@ class NodeWatch:
                 # After a long resynchronization, the first poll confirms at once that nothing was missed.
                 confirm_at = min(quiet_since, self.current_at + beat_seconds) + beat_seconds
                 until = min([confirm_at, *(at for at, _ in self._rereads[:1])])
-                wait = min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
+                wait = 0.0 if self._backlog else min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
                 sent_at = self._clock()
-                reply = yield from self._request("position", position, int(wait * 1000))
+                position, is_full = yield from self._poll(position, int(wait * 1000))
                 # The reply may have waited for a client that was not running.
                 answered_at = min(self._clock(), sent_at + wait)
-                position, written = reply.get("position"), cast("Sequence[bytes]", reply.get("keys", ()))
+                written = list(islice(self._backlog, _PAGE_KEYS))
+                for key in written:
+                    del self._backlog[key]
                 yield from self._read(written, written_since=covered_from)
                 yield from self._reread(self._due())
-                if len(written) < _PAGE_KEYS:
+                if self._backlog:
+                    continue
+                if not is_full:
                     covered_from = sent_at
                     if position is not None:
                         self.current_at = answered_at
@@ -459,7 +466,12 @@ class NodeWatch:
         """Read every watched key that the node lists, and return the change-log position to poll from.
 
         Keys that the watch saw earlier but that the node no longer lists are read too, to detect their deletion.
+
+        All keyspaces share the node's change log, so a busy node can evict the first position before the last key has
+        been read. The watch therefore polls between pages. It reads the reported keys only afterwards, because it
+        would otherwise mistake their changes for initial values.
         """
+        self._backlog.clear()
         position: object = None
         cursor: bytes | None = b""
         unseen = self._state.keys_in(self._source.partitions, self._source.placement)
@@ -469,9 +481,33 @@ class NodeWatch:
             keys, cursor = cast("Sequence[bytes]", reply["keys"]), cast("bytes | None", reply["cursor"])
             unseen.difference_update(keys)
             yield from self._read(keys)
+            if cursor is not None and reply.get("position") != position:
+                position = yield from self._advance(position)
         # Sort for determinism, because the order of a set differs between processes.
-        yield from self._read(sorted(unseen))
+        unlisted = sorted(unseen)
+        for start in range(0, len(unlisted), _PAGE_KEYS):
+            position = yield from self._advance(position)
+            yield from self._read(unlisted[start : start + _PAGE_KEYS])
         return position
+
+    def _advance(self, position: object) -> Generator[Sequence[Operation], Sequence[Outcome], object]:
+        """Return a later position. A lost position stays, so that the poll after this pass finds the loss too."""
+        later, _ = yield from self._poll(position, 0)
+        return later or position
+
+    def _poll(
+        self, position: object, wait_ms: int
+    ) -> Generator[Sequence[Operation], Sequence[Outcome], tuple[object, bool]]:
+        """Add the keys that were written after ``position`` to the backlog.
+
+        Return the next position, which is None if changes were lost, and whether the reply was full.
+        """
+        reply = yield from self._request("position", position, wait_ms)
+        written = cast("Sequence[bytes]", reply.get("keys", ()))
+        for key in written:
+            self._backlog.pop(key, None)
+            self._backlog[key] = None
+        return reply.get("position"), len(written) >= _PAGE_KEYS
 
     def _request(
         self, name: str, value: object, wait_ms: int = 0
