@@ -5,7 +5,8 @@ of one of their own earlier puts. Messages between replicas are delayed and reor
 Replicas restart cleanly and uncleanly, and an unclean restart may lose the log append of the put in flight.
 
 For each write, the oracle keeps a bit mask of the writes that the client had been shown. A write may disappear only if
-another write had seen it. The last tests show that the checker detects injected bugs.
+another write had seen it. In long histories, a write that was overwritten on one replica may disappear early on
+another, because a context closes its gaps with such writes. The last tests show that the checker detects injected bugs.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from kvbus_modes.ap.versions.record import spans
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, merge, read
 
 HISTORIES = 6_000
+LONG_HISTORIES = 60
 REPLICAS = range(3)
 CLIENTS = range(3)
 CAP = 100
@@ -34,13 +36,14 @@ Reply: TypeAlias = Callable[[bytes, bytes], bytes]
 
 
 class Token(NamedTuple):
-    """A context that a client holds, and the writes that it was shown with it."""
+    """A context that a client holds, the writes that it was shown with it, and all writes that it may replace."""
 
     context: bytes
     seen: int
+    allowed: int
 
 
-BLIND = Token(b"", 0)
+BLIND = Token(b"", 0, 0)
 
 
 def as_it_is(reply: bytes, _record: bytes) -> bytes:
@@ -64,6 +67,8 @@ def go_on_as_before(_lease: EpochLease) -> None:
 class History:
     """One random history. ``faults`` lists the violations that the checker found."""
 
+    DELETE_RATE, CRASH_RATE = 0.15, 0.08
+
     def __init__(self, seed: int, reply: Reply = as_it_is, restart: Restart = EpochLease.end) -> None:
         self.random = Random(seed)
         self.reply = reply
@@ -77,11 +82,24 @@ class History:
         # The oracle records the writes that each write had seen, the deletes, and the writes that each replica
         # received.
         self.seen: list[int] = []
+        self.allowed: list[int] = []
         self.deletes = 0
         self.heard = [0 for _ in REPLICAS]
 
     def run(self) -> list[str]:
         """Run the history, deliver all messages, check the replicas and return the violations."""
+        self.act()
+        while self.in_flight:
+            self.deliver_one()
+        # Once every replica has all writes, a write may be missing only if another write had seen it.
+        self.allowed = self.seen
+        for replica in REPLICAS:
+            self.judge(replica)
+        if len(set(self.records)) > 1:
+            self.faults.append("replicas differ")
+        return self.faults
+
+    def act(self) -> None:
         random = self.random
         for _ in range(random.randrange(4, 14)):
             kind = random.random()
@@ -95,18 +113,18 @@ class History:
                 self.restart_cleanly(random.randrange(3))
             while self.in_flight and random.random() < 0.5:
                 self.deliver_one()
-        while self.in_flight:
-            self.deliver_one()
-        for replica in REPLICAS:
-            self.judge(replica)
-        if len(set(self.records)) > 1:
-            self.faults.append("replicas differ")
-        return self.faults
+
+    def choose_token(self, client: int) -> Token:
+        return BLIND if self.random.random() < 0.35 else self.random.choice(self.tokens[client])
+
+    def gap_closers(self, replica: int) -> int:
+        """Return the further writes that a write on the replica may replace. A short history closes no gaps."""
+        return 0
 
     def write(self, client: int, replica: int) -> None:
-        token = BLIND if self.random.random() < 0.35 else self.random.choice(self.tokens[client])
+        token = self.choose_token(client)
         write = len(self.seen)
-        deletes = self.random.random() < 0.15
+        deletes = self.random.random() < self.DELETE_RATE
         before, lease = self.records[replica], self.leases[replica]
         value = None if deletes else b"%d" % write
         record, reply = coordinate(before, token.context, value, None, write, lease, CAP)
@@ -114,21 +132,22 @@ class History:
 
         bit = 1 << write
         # The write also replaces its coordinator's tombstones and the writes that they had deleted.
-        seen = token.seen
-        for deleted in members(self.live(replica) & self.deletes):
+        seen, allowed = token.seen, token.allowed | self.gap_closers(replica)
+        for deleted in members(self.live(replica, self.allowed) & self.deletes):
             seen |= 1 << deleted | self.seen[deleted]
         self.seen.append(seen)
+        self.allowed.append(allowed := allowed | seen)
         self.deletes |= bit if deletes else 0
         heard = self.heard[replica] | bit
         others = [other for other in REPLICAS if other != replica]
-        if self.random.random() < 0.08:
+        if self.random.random() < self.CRASH_RATE:
             # The peers received the record, but the local append was lost and the client gets no reply. Repair restores
             # it.
             self.restart(lease)
             others.append(replica)
         else:
             self.records[replica], self.heard[replica] = record, heard
-            self.tokens[client].append(Token(self.reply(reply, record), seen | bit))
+            self.tokens[client].append(Token(self.reply(reply, record), seen | bit, allowed | bit))
         self.in_flight.extend((other, record, heard) for other in others)
 
     def get(self, client: int, replica: int) -> None:
@@ -136,10 +155,9 @@ class History:
         if record is None:
             return
         self.judge(replica)
-        shown = self.heard[replica]
-        for write in members(shown):
-            shown |= self.seen[write]
-        self.tokens[client].append(Token(read(record, 0)[1], shown))
+        heard = self.heard[replica]
+        shown, allowed = self.overwritten(replica, self.seen), self.overwritten(replica, self.allowed)
+        self.tokens[client].append(Token(read(record, 0)[1], heard | shown, heard | allowed))
 
     def restart_cleanly(self, replica: int) -> None:
         old = self.leases[replica]
@@ -158,12 +176,15 @@ class History:
         if self.dots.setdefault(dot, write) != write:
             self.faults.append("dot issued twice")
 
-    def live(self, replica: int) -> int:
-        """Return the writes and deletes that the replica received and that none of the others had seen."""
+    def overwritten(self, replica: int, replaced_by: list[int]) -> int:
         overwritten = 0
         for write in members(self.heard[replica]):
-            overwritten |= self.seen[write]
-        return self.heard[replica] & ~overwritten
+            overwritten |= replaced_by[write]
+        return overwritten
+
+    def live(self, replica: int, replaced_by: list[int]) -> int:
+        """Return the writes and deletes that the replica received and that none of the others replaces."""
+        return self.heard[replica] & ~self.overwritten(replica, replaced_by)
 
     def judge(self, replica: int) -> None:
         """Compare the replica's values with the writes that it received and that none of the others had seen."""
@@ -172,28 +193,60 @@ class History:
             if heard:
                 self.faults.append("write lost")
             return
-        live = self.live(replica)
+        required, live = self.live(replica, self.allowed), self.live(replica, self.seen)
         present = 0
         for value in read(record, 0)[0]:
             present |= 1 << int(value)
-        expected = live & ~self.deletes
-        if expected & ~present:
+        if required & ~self.deletes & ~present:
             self.faults.append("write lost")
-        if present & ~expected:
+        if present & (~live | self.deletes):
             self.faults.append("overwritten or deleted write is back")
-        if len(spans(record)) != live.bit_count():
+        if not required.bit_count() <= len(spans(record)) <= live.bit_count():
             self.faults.append("wrong number of siblings")
+
+
+class LongHistory(History):
+    """A history whose clients write in bursts, mostly with the context of their last reply, which leaves gaps."""
+
+    DELETE_RATE, CRASH_RATE = 0.01, 0.005
+
+    def act(self) -> None:
+        random = self.random
+        missed: list[tuple[int, bytes, int]] = []
+        while len(self.seen) < 150:
+            client, coordinators = random.choice(CLIENTS), random.sample(REPLICAS, random.choice((1, 1, 2)))
+            absent = random.choice((*REPLICAS, None, None))
+            if random.random() < 0.15:
+                self.get(client, random.choice(REPLICAS))
+            if random.random() < 0.2:
+                self.restart(random.choice(self.leases))
+            for _ in range(random.choice((1, 1, 5, 40))):
+                self.write(client, replica := random.choice(coordinators))
+                self.judge(replica)
+                missed += [message for message in self.in_flight if message[0] == absent]
+                self.in_flight = [message for message in self.in_flight if message[0] != absent]
+                while self.in_flight and random.random() < 0.7:
+                    self.deliver_one()
+        self.in_flight += missed
+
+    def choose_token(self, client: int) -> Token:
+        return super().choose_token(client) if self.random.random() < 0.02 else self.tokens[client][-1]
+
+    def gap_closers(self, replica: int) -> int:
+        return self.overwritten(replica, self.allowed)
 
 
 def members(mask: int) -> list[int]:
     return [write for write in range(mask.bit_length()) if mask >> write & 1]
 
 
-def faults_in(seeds: range, reply: Reply = as_it_is, restart: Restart = EpochLease.end) -> Counter[str]:
+def faults_in(
+    seeds: range, reply: Reply = as_it_is, restart: Restart = EpochLease.end, kind: type[History] = History
+) -> Counter[str]:
     """Return the number of histories that show each kind of violation."""
     found: Counter[str] = Counter()
     for seed in seeds:
-        found.update(set(History(seed, reply, restart).run()))
+        found.update(set(kind(seed, reply, restart).run()))
     return found
 
 
@@ -203,6 +256,10 @@ def test_no_history_loses_an_unseen_write_or_repeats_a_dot() -> None:
         second_half = pool.submit(faults_in, range(HISTORIES // 2, HISTORIES))
         found = faults_in(range(HISTORIES // 2)) + second_half.result()
     assert found == Counter()
+
+
+def test_no_long_history_loses_an_unseen_write_or_repeats_a_dot() -> None:
+    assert faults_in(range(LONG_HISTORIES), kind=LongHistory) == Counter()
 
 
 def test_histories_cover_the_intended_cases() -> None:
@@ -226,6 +283,14 @@ def test_histories_cover_the_intended_cases() -> None:
 @pytest.mark.parametrize("reply", [plain_vector, clock_of_the_record])
 def test_checker_detects_lost_writes_when_a_reply_context_covers_too_much(reply: Reply) -> None:
     assert faults_in(range(300), reply=reply)["write lost"] >= 10
+
+
+def test_checker_detects_lost_writes_when_live_siblings_close_the_gaps() -> None:
+    def with_live_siblings(reply: bytes, record: bytes) -> bytes:
+        has_many_gaps = sum(len(singles) for _, singles in Context.from_bytes(reply).events.values()) >= 16
+        return clock_of_the_record(reply, record) if has_many_gaps else reply
+
+    assert faults_in(range(10), reply=with_live_siblings, kind=LongHistory)["write lost"] >= 5
 
 
 def test_checker_detects_a_reused_dot_when_a_crash_keeps_the_old_epoch() -> None:

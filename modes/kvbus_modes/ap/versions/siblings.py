@@ -10,7 +10,8 @@ The following rules apply:
   issued and then lost.
 - A write replaces the versions that its context covers. A write without a context replaces all versions that its
   coordinator holds. Every write also replaces the coordinator's deleted and expired versions, along with the older
-  versions that those had replaced.
+  versions that those had replaced. A context with many single dots also takes over the dots that the coordinator's
+  versions have replaced, which closes its gaps.
 - A put returns the new version's context plus its dot, and never more. A later write with that context therefore keeps
   the siblings that the put did not replace.
 
@@ -76,6 +77,9 @@ _SIBLINGS_BYTES = 4 << 20
 
 Larger siblings may not fit in a reply, and a client that cannot read them cannot resolve them.
 """
+
+_FEW_SINGLES = 16
+"""The number of single dots at which a write begins to keep its context small. See RECORD.md, "Gaps"."""
 
 _peek = Struct("<3x12sQ8xBI").unpack_from
 """Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
@@ -359,6 +363,11 @@ def _coordinate_any(
             if inherited:
                 seen = seen.join(_joined(current, inherited))
                 context = seen.to_bytes()
+            if sum(len(singles) for _, singles in seen.events.values()) >= _FEW_SINGLES:
+                # The stored contexts hold only dots that are obsolete already, so no stored sibling is replaced.
+                stored = (current[span.context_begin : span.value_begin] for span in spans(current))
+                seen = join_all([seen, *map(Context.from_bytes, stored)])
+                context = seen.to_bytes()
     dot = _next_dot(known, seen, lease)
     (server, epoch), counter = dot
     record = encode_one(ENTRY.pack(server, epoch, counter), context, timestamp, expiry_ms, value)
@@ -400,6 +409,10 @@ def _request_context(context: bytes, lease: EpochLease) -> Context:
 def _next_dot(known: Context, seen: Context, lease: EpochLease) -> Dot:
     """Return the next dot of the newest epoch that this lease issued for the record, or start a new epoch.
 
+    A live sibling that the write keeps leaves a gap in its epoch, and each later dot would be stored singly. A new
+    epoch has no gap, but its entry stays until the record is pruned. The more actors a record has, the more single dots
+    are therefore accepted first.
+
     A forged context, in this request or accepted by another coordinator, may contain dots that were never issued. These
     dots are skipped, because the new version would be obsolete immediately.
 
@@ -419,7 +432,8 @@ def _next_dot(known: Context, seen: Context, lease: EpochLease) -> Dot:
         ),
         default=(0, 0),
     )
-    if 0 < counter < MAX_COUNTER:
+    _, singles = seen.events.get((lease.server, epoch), (0, ()))
+    if 0 < counter < MAX_COUNTER and len(singles) < _FEW_SINGLES + len(known.events):
         dot = ((lease.server, epoch), counter + 1)
         if not seen.contains(dot):
             return dot
