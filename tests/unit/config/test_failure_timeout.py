@@ -21,7 +21,7 @@ def test_members_with_different_timeouts_agree_on_their_settings(tmp_path):
 
 @pytest.mark.parametrize("value", ["999", "20001", "5s"])
 def test_invalid_timeout_is_refused(tmp_path, value):
-    with pytest.raises(ConfigError, match="(?i)failure_timeout_ms"):
+    with pytest.raises(ConfigError, match=r"(?i)failure_timeout_ms"):
         load(tmp_path, value)
 
 
