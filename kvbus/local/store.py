@@ -137,8 +137,8 @@ class LocalStore:
                     where = f"--dir {shell_word(folder)}"
                     raise ConfigError(
                         f"keyspace {step.keyspace} exists with {actual}; pass that in keyspaces, or close the store "
-                        f"and run: kvbus cluster up {where} && kvbus keyspace set {step.keyspace} {options} {where}; "
-                        f"kvbus cluster down {where}"
+                        f"and run: kvbus cluster up {where} && {{ kvbus keyspace set {step.keyspace} {options} "
+                        f"{where}; kvbus cluster down {where}; }}"
                     )
             for step in steps:
                 client.admin("keyspace", {"name": step.keyspace, **step.settings}, deadline_ms=_CHANGE_DEADLINE_MS)

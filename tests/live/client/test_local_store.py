@@ -291,15 +291,16 @@ def test_store_that_a_command_has_grown_keeps_all_its_nodes(folder):
     assert count(folder) == 1
 
 
-def test_advice_for_a_changed_setting_works_on_a_closed_store(folder):
+def test_advice_for_a_changed_setting_works_on_a_closed_store_and_leaves_an_open_one_running(folder):
     assert count(folder) == 1
     keyspaces = {"default": {"value_bytes": 50_000}}
     with pytest.raises(ConfigError, match="value_bytes") as refusal:
         LocalStore(folder, keyspaces=keyspaces)
-    change, _, stop = str(refusal.value).partition("run: ")[2].partition("; ")
-    assert stop.startswith("kvbus cluster down")
-    for command in (*change.split(" && "), stop):
-        assert run_kvbus(*shlex.split(command)[1:]).returncode == 0
+    script = f'kvbus() {{ {shlex.quote(sys.executable)} -m kvbus "$@"; }}; {str(refusal.value).partition("run: ")[2]}'
+    with LocalStore(folder) as store, store.client() as client:
+        assert subprocess.run(["sh", "-c", script], capture_output=True, check=False).returncode != 0
+        assert client.get("absent").value is None
+    subprocess.run(["sh", "-c", script], capture_output=True, check=True)
     assert count(folder, keyspaces=keyspaces) == 2
 
 
