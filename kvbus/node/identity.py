@@ -24,10 +24,10 @@ every second. Its incarnation passes the limit without bound. It takes its versi
 offset that grows with the time within the interval, so they are above those of every start that stayed within the
 limit, also of another copy. If the clock was set back by less than an interval, the node waits for one interval.
 
-Such a node takes its epochs from its incarnation again when it has gained a peer, when the clock was set back further,
-or when it is a copy whose stored incarnation is above the limit. It is then like a node that a wrong clock has put
-ahead. Another copy may afterwards issue lower epochs, and refuse the contexts of that node until the client reads the
-key again. The random offset of each start still keeps their version numbers apart.
+Such a node takes its epochs from its incarnation again when it has gained a peer, or when the clock was set back
+further. It is then like a node that a wrong clock has put ahead. An earlier copy may afterwards issue lower epochs, and
+refuse the contexts of that node until the client reads the key again. The random offset of each start still keeps their
+version numbers apart.
 
 A lost directory can be ahead of the clock, for example because it was a copy. The directory that replaces it learns
 this from the hello of a peer, stores the next incarnation and restarts. The lost directory may also have had starts
@@ -285,9 +285,7 @@ class IdentityFile:
         # The upper half of the block stays free for the epochs of a long run.
         clock_epoch = (limit << _EPOCH_BITS) + (past_ms << _EPOCH_BITS - 1) // _INTERVAL_MS
         has_had_peers = identity.joined or identity.min_incarnation > 0 or not is_alone
-        # The original of such a copy may have gone on to take its epochs from its incarnation.
-        is_copy_above_limit = identity.stamp != self._disk.stamp() and identity.incarnation > limit
-        may_use_clock = started.incarnation >= limit and not (has_had_peers or is_copy_above_limit)
+        may_use_clock = started.incarnation >= limit and not has_had_peers
         if may_use_clock and 0 <= identity.first_epoch - clock_epoch < 1 << _EPOCH_BITS:
             logger.warning("waiting %.0f s, so that no version number is given twice", INCARNATION_SECONDS)
             wait(INCARNATION_SECONDS)

@@ -229,25 +229,10 @@ def test_sole_node_never_waits_and_its_version_epochs_rise_across_restores_and_r
             epochs.append(started.first_epoch or started.incarnation << 38)
             now_ms += random.choice([1, 700])
         now_ms += random.choice([0, 20_000, 4_000_000])
-        copies.append((started.incarnation, disk.kill()))
-        limit = identity_on(MemoryDisk()).start("demo", "n1", "one", now_ms).incarnation + 256
-        if within_limit := [copy for incarnation, copy in copies if incarnation <= limit]:
-            disk = random.choice(within_limit).kill()
-            disk.stamped = f"copy {number}"
+        copies.append(disk.kill())
+        disk = random.choice(copies).kill()
+        disk.stamped = f"copy {number}"
     assert (waits, epochs) == ([], sorted({*epochs}))
-
-
-def test_copy_above_the_limit_issues_higher_epochs_than_its_original_that_has_gained_a_peer() -> None:
-    disk, waits = MemoryDisk(), list[float]()
-    for number in range(300):
-        identity_on(disk).start("demo", "n1", "one", NOW_MS + number, is_alone=True)
-    copy = disk.kill()
-    copy.stamped = "another directory"
-    grown = identity_on(disk).start("demo", "n1", "one", NOW_MS + 300)
-    for later_ms in (301, 302):
-        restored = identity_on(copy).start("demo", "n1", "one", NOW_MS + later_ms, waits.append, is_alone=True)
-        assert (restored.first_epoch >> 38 or restored.incarnation) > grown.incarnation
-    assert waits == []
 
 
 def test_sole_node_waits_out_a_small_step_of_the_clock() -> None:
