@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
-from contextlib import suppress
 from dataclasses import dataclass
 from logging import getLogger
 from typing import Generic, TypeVar, cast
@@ -13,7 +12,6 @@ from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key
 from kvbus.client.collection.view import ChangeDecoder
 from kvbus.client.failures import InvalidValue
-from kvbus.client.values.comparison import is_equal
 
 T = TypeVar("T")
 BEAT_SECONDS = 1.0
@@ -28,8 +26,7 @@ class _Held(Generic[T]):
 
     value: T
     stored: Sequence[bytes]
-    is_inspected: bool = False
-    with_defaults: bytes | None = None
+    uses_factory: bool | None = None
 
 
 class MirrorState(Mapping[Key, T]):
@@ -94,18 +91,10 @@ class MirrorState(Mapping[Key, T]):
         except InvalidValue:
             # A validator that reads the time may refuse a value that it has accepted before.
             return value
-        if not held.is_inspected:
-            held.with_defaults = self._decode.view.codec.with_defaults(value, held.stored[0])
-            held.is_inspected = True
-        if held.with_defaults is None or is_equal(value, decoded):
-            return decoded
-        # A default factory may have given a missing field another value, so later reads decode the first one.
-        completed, held.with_defaults = [held.with_defaults], None
-        with suppress(InvalidValue):
-            if is_equal(value, repeated := cast("T", self._decode.view.decode(key, completed))):
-                held.stored = completed
-                return repeated
-        return decoded
+        codec = self._decode.view.codec
+        if held.uses_factory is None:
+            held.uses_factory = len(held.stored) == 1 and codec.uses_factory(value, held.stored[0])
+        return codec.repeat_defaults(value, decoded, held.stored[0]) if held.uses_factory else decoded
 
     def _current(self) -> dict[Key, _Held[T]]:
         """Return the values, unless nothing keeps them current any more."""

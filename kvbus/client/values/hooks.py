@@ -54,7 +54,7 @@ class Hooks:
         except Exception:
             return
         names &= {(type(each.field[0]), each.field[1]) for each in by_hooks if each.field}
-        shown = (each.record for old in previous if names for each in self._walk(self.json.load(old), json.loads(old)))
+        shown = (each.record for old in previous if names for each in self.walk(self.json.load(old), json.loads(old)))
         untouched = {_state(record, name) for record in shown for kind, name in names if kind is type(record)}
         for record, name in fields:
             if (type(record), name) in names and _state(record, name) not in untouched:
@@ -68,12 +68,12 @@ class Hooks:
         with suppress(Exception):
             if self.json.dump(value) == stored:
                 return
-        replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
+        replaced = [(each, [*self._replaced_fields(each)]) for each in self.walk(value, json.loads(stored))]
         for instance, names in replaced if reports else ():
             for name in names:
                 _report(type(instance.record), name)
         if hidden is not None and any(names for _, names in replaced):
-            spares = self._walk(self.json.load(stored), json.loads(stored))
+            spares = self.walk(self.json.load(stored), json.loads(stored))
             for (instance, names), spare in zip(replaced, spares, strict=False):
                 shown = {name: _field(spare.record, name) for name in names if None not in instance.path}
                 in_place = fields_filled_in_place(self.json.schema, spare.record, spare.written) if shown else ()
@@ -83,8 +83,9 @@ class Hooks:
     def keep_hidden(self, value: object, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return the JSON ``stored`` of a modified value, with each hidden field that is still as it was shown."""
         written, kept = json.loads(stored), list[tuple[Instance, str, object, object]]()
-        instances = [*self._walk(value, written)]
-        by_id, surviving = {id(each.record): each for each in hidden}, {id(each.record) for each in instances}
+        instances = [*self.walk(value, written)]
+        by_id = {id(each.record): each for each in hidden}
+        surviving = {id(each.record) for each in instances if None not in each.path}
         # A record that has moved takes its fields along, so its successor at the old path is a new one.
         by_path = {each.path: each for each in hidden if id(each.record) not in surviving}
         for new in instances:
@@ -97,7 +98,7 @@ class Hooks:
         if not kept:
             return stored
         # The next read shows another value if the function has changed an input of a derived field.
-        read = {each.path: each.record for each in self._walk(self.json.load(_dump(written)), written)}
+        read = {each.path: each.record for each in self.walk(self.json.load(_dump(written)), written)}
         for new, name, shown, own_json in kept:
             if not self._are_same(shown, _field(read.get(new.path), name)):
                 new.written[name] = own_json
@@ -118,7 +119,7 @@ class Hooks:
                     if not self._are_same(stored, getattr(record, name)):
                         yield name
 
-    def _walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
+    def walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
         while getattr(value, "__pydantic_root_model__", False):
             value = value.root
         parts = items_of(value, written)
@@ -128,7 +129,7 @@ class Hooks:
             parts = ((name, _field(value, name), fields.get(name)) for name in record.fields)
         for step, part, part_written in parts:
             if isinstance(part_written, list | dict):
-                yield from self._walk(part, cast("object", part_written), (*path, step))
+                yield from self.walk(part, cast("object", part_written), (*path, step))
 
 
 def _dump(written: object) -> bytes:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from math import isfinite
 from typing import Any, Generic, TypeVar, cast
 
 from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.failures import InvalidValue
 from kvbus.client.values.comparison import Cause, Comparison, Difference
+from kvbus.client.values.default_factories import repeat_defaults, uses_factory
 from kvbus.client.values.hooks import Hidden, Hooks
 from kvbus.client.values.pydantic_json import PydanticJson
 from kvbus.client.values.schema import Schema
@@ -115,14 +117,17 @@ class JsonCodec(Generic[T]):
             self._hooks.check_read(value, stored, hidden, reports=self._exact)
         return value
 
-    def with_defaults(self, value: T, stored: bytes) -> bytes | None:
-        """Return ``stored`` with the values that its decoded ``value`` has for missing fields, or None if none is."""
-        try:
-            fields = json.loads(stored)
-            has_added = self._hooks and _add_missing(fields, json.loads(self._json.dump(value)))
-        except Exception:
-            return None
-        return json.dumps(fields).encode() if has_added else None
+    def uses_factory(self, value: T, stored: bytes) -> bool:
+        """Return whether a default factory has filled a field of ``value``, which was decoded from ``stored``."""
+        with suppress(Exception):
+            return self._hooks is not None and uses_factory(self._hooks, value, stored)
+        return False
+
+    def repeat_defaults(self, first: T, later: T, stored: bytes) -> T:
+        """Return ``later`` with the defaults of ``first``, unless they cannot be stored. Both come from ``stored``."""
+        with suppress(Exception):
+            return repeat_defaults(self._hooks, first, later, stored) if self._hooks else later
+        return later
 
     def keep_hidden(self, value: T, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""
@@ -176,18 +181,6 @@ class _PlainJson:
 def _describe(error: Exception) -> str:
     """Name the class of an unusual error, because the text of a ``KeyError`` is only the key."""
     return str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
-
-
-def _add_missing(stored: Any, complete: Any) -> bool:
-    """Add the fields that only ``complete`` has to ``stored``, and return whether there were any."""
-    if type(stored) is type(complete) is list:
-        return sum(map(_add_missing, stored, complete)) > 0
-    if not (type(stored) is type(complete) is dict):
-        return False
-    missing = {name: part for name, part in complete.items() if name not in stored}
-    nested = sum(_add_missing(part, complete.get(name)) for name, part in stored.items())
-    stored.update(missing)
-    return bool(missing or nested)
 
 
 def _loses_float(value: object, stored: bytes) -> bool:

@@ -209,6 +209,12 @@ def test_a_new_record_does_not_inherit_the_hidden_field_of_one_that_has_moved(cl
     assert (result["b"], result["a"]["history"]) == (PAID, ["created"])
 
 
+def test_a_record_that_moves_into_a_list_leaves_its_hidden_field_to_its_successor(client):
+    kind = dict[str, Order | list[Order]]
+    result = modified(client, kind, {"a": PAID}, lambda old: {"older": [old["a"]], "a": deepcopy(old["a"])})
+    assert result["a"] == PAID
+
+
 def test_modify_updates_derived_fields(client):
     user = {"roles": ["admin"], "rights": ["act as admin"]}
     assert modified(client, User, user, lambda old: changed(old, roles=["guest"]))["rights"] == ["act as guest"]

@@ -244,3 +244,24 @@ async def test_a_missing_field_freezes_neither_a_derived_field_nor_a_shared_obje
             first, now[0] = offers["tea"], 2
             assert (offers["tea"].seen, offers["tea"].salt) == (2, first.salt)
             assert offers["tea"].cache is cache
+
+
+async def test_a_repeated_default_stays_unset_and_freezes_no_field_that_a_hook_fills(kvbus_cluster):
+    now = [1]
+
+    class Offer(BaseModel):
+        until: int
+        offer_id: UUID = Field(default_factory=uuid4, alias="offerId")
+        is_listed: bool = False
+        is_active: bool | None = None
+
+        def model_post_init(self, context):
+            if self.is_active is None:
+                self.is_active = now[0] < self.until
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("offer/tea", '{"until": 5}')
+        async with client.collection("offer/", Offer).mirror() as offers:
+            first, now[0] = offers["tea"], 9
+            assert offers["tea"].offer_id == first.offer_id
+            assert offers["tea"].model_dump(exclude_unset=True) == {"until": 5, "is_active": False}
