@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvbus.core.health.signals import Impairment
 from kvbus_modes.ap import frames
 from tests.sim.bench import Bench
 
@@ -182,3 +183,17 @@ def test_only_writes_to_contested_keys_wait_for_a_lagging_replica() -> None:
     begun = world.time.now
     assert world.ask(0, "put", key=b"another", value=b"v")["ok"]
     assert world.time.now - begun < 0.02
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_write_to_a_contested_key_does_not_wait_for_a_slow_replica(is_slow: bool) -> None:
+    world = Bench(3)
+    world.time.run(1.0)
+    for node in (0, 1):
+        world.send(node, "put", key=b"k", value=b"concurrent")
+    world.time.run(0.05)
+    world.network.slow[0, 2] = 0.3
+    world.nodes[0].links.mark_peer(Impairment.SLOW, 2, is_impaired=is_slow)
+    begun = world.time.now
+    assert world.ask(0, "put", key=b"k", value=b"v")["ok"]
+    assert (world.time.now - begun < 0.02) == is_slow

@@ -9,7 +9,7 @@ from kvbus.client.api import requests
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.machine.direct_gets import DirectGets
-from kvbus.client.machine.node_selection import NodeLinks
+from kvbus.client.machine.node_selection import NodeLinks, Reason
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
@@ -20,6 +20,7 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.testing.visibility import visibility
+from kvbus.torture.liveness.clients import CLIENTS_END
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.swarm.items import Items
@@ -454,3 +455,17 @@ def test_direct_get_stays_in_the_local_data_centre(r, ops):
     assert world.connect(beside="n4").get(b"k").value == b"old"
     assert world.ops == ops
     assert {dcs[name] for name in world.receivers} == {"dc2"}
+
+
+def test_late_direct_gets_reveal_a_slow_link_to_a_replica():
+    world = Cluster("ap")
+    client = world.connect()
+    client.get(b"k")
+    # The first replica also coordinates the get that replaces a late direct get, so that get is prompt.
+    _, slow = world.receivers
+    world.network.colocate(world.shell.end, CLIENTS_END)
+    ends = CLIENTS_END, world.processes[slow].index
+    world.network.rule([ends, ends[::-1]], BadLine(delay=0.3))
+    assert client.get(b"k").value == b"old"
+    world.timeline.run(3)
+    assert Reason.SLOW in world.shell.machine.links.rank(f"sim://{slow}", world.timeline.now)

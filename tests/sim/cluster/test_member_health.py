@@ -130,6 +130,19 @@ def test_starved_member_is_found_slow_by_the_other_replicas_of_an_idle_raft_grou
     assert [name for name, process in world.processes.items() if not process.node.links.is_slow(0)] == ["n1"]
 
 
+def test_followers_find_a_slightly_slow_leader_although_they_send_it_no_requests():
+    keyspaces = {"default": Keyspace(name="default", mode="cp")}
+    world = settled_world(3, seed=1, partitions=1, keyspaces=keyspaces, run_seconds=4)
+    (leader,) = [name for name in world.names if led_by(world, name)]
+    me, client = world.processes[leader].index, world.client(leader)
+    followers = [each for each in world.processes.values() if each.index != me]
+    world.network.rule([way for each in followers for way in ((me, each.index), (each.index, me))], BadLine(delay=0.08))
+    deadline = world.timeline.now + 3.5
+    while world.timeline.now < deadline:
+        client.put(b"key", b"value")
+    assert all(each.node.links.is_slow(me) for each in followers)
+
+
 def test_clients_leave_a_node_while_only_their_link_to_it_is_slow():
     traffic = Traffic("cp")
     traffic.world.network.rule(traffic.ways("n1", peers=False), BadLine(delay=0.6))

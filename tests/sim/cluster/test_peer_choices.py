@@ -11,9 +11,12 @@ from kvbus.config.data_centres import Sites
 from kvbus.consensus.messages import Output
 from kvbus.core.health.signals import Impairment
 from kvbus.core.keyspace import Keyspace
+from kvbus.store.disk_reserve import DiskReserve
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus_modes.ap import frames as ap
 from kvbus_modes.cp import frames as cp
+from tests.sim.disk_faults import ask
+from tests.sim.rebalancing import finish, leave, replicas_of
 from tests.sim.worlds import settled_world
 
 KEY = b"key"
@@ -190,6 +193,17 @@ def test_replica_with_bad_links_leaves_a_forwarded_write_to_another_one_if_possi
     assert sum(map(len, writes)) == (0 if count == 1 else 4)
 
 
+def test_replica_leaves_a_forwarded_write_to_another_one_even_if_the_cap_hides_its_bad_links():
+    world = cluster(4, "ap")
+    name, *others = world.owners("default", KEY)
+    # These peers are on probation, but no node avoids them.
+    world.processes[name].node.links.on_probation = sum(1 << world.processes[other].index for other in others)
+    forwards, writes = record_receivers(world, outsider(world), ap.FORWARD), record_receivers(world, name, ap.WRITE)
+    put_through_outsider(world)
+    assert world.processes[name].index in flat(forwards)
+    assert not writes
+
+
 @pytest.mark.parametrize(("lost_links", "declines"), [(1, False), (2, True)])
 def test_replica_leaves_a_forwarded_write_to_another_one_while_it_reaches_no_majority(lost_links, declines):
     world = cluster(4, "ap")
@@ -232,6 +246,73 @@ def test_follower_relays_no_request_over_a_bad_link_to_its_leader(position):
     put_through_outsider(world)
     assert not relayed[position]
     assert relayed[1 - position]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_follower_with_a_full_disk_deposes_no_slow_leader(is_full, monkeypatch):
+    world = cluster(3, "cp")
+    first = leader(world)
+    followers = [each for each in world.processes.values() if each.index != first]
+    reserve = replicas_of(world, world.name_of(followers[0].index)).full_disks.reserve
+    monkeypatch.setattr(DiskReserve, "is_full", property(lambda self: is_full and self is reserve))
+    for follower in followers:
+        impairing(Impairment.SLOW, 1 << first)(follower.node)
+    leaders = set()
+    for _ in range(4):
+        world.timeline.run(0.5)
+        leaders.add(leader(world))
+    assert (leaders == {first}) == is_full
+
+
+def test_move_of_a_leader_waits_while_the_other_owners_are_slow():
+    world = cluster(4, "cp")
+    put_through_outsider(world)
+    first = world.processes[world.name_of(leader(world))]
+    others = sum(1 << each for each in world.topology.raft_owners[0] if each != first.index)
+    impairing(Impairment.SLOW, others)(first.node)
+    leave(world, world.name_of(first.index))
+    world.timeline.run(4)
+    assert world.is_rebalancing()
+    assert raft_groups_of(first)[0].leader_state
+    del first.node.links.mark
+    finish(world)
+
+
+def test_leadership_returns_to_the_preferred_owner_at_most_once_a_minute():
+    world = cluster(3, "cp")
+    preferred, leaders = world.owners("default", KEY)[0], []
+    for _ in range(2):
+        world.stop(preferred)
+        world.timeline.run(0.5)
+        world.start(preferred)
+        world.timeline.run(8)
+        leaders.append(world.name_of(leader(world)))
+    assert leaders[0] == preferred != leaders[1]
+    world.timeline.run(55)
+    assert world.name_of(leader(world)) == preferred
+
+
+def test_read_that_waits_for_a_slow_leader_moves_to_its_successor():
+    # In a group of three, the follower would serve the read itself.
+    keyspaces = {"default": Keyspace(name="default", mode="cp", n=5)}
+    world = settled_world(5, seed=1, replicas=5, partitions=1, keyspaces=keyspaces, run_seconds=0.5)
+    world.client().put(KEY, b"v")
+    first = world.processes[world.name_of(leader(world))]
+    followers = [each for each in world.processes.values() if each is not first]
+    receive, queued = first.receive_frames, []
+
+    def queue_forwarded_requests(peer, frames):
+        queued.extend(frame for frame in frames if frame[0] == cp.FORWARD)
+        receive(peer, [frame for frame in frames if frame[0] != cp.FORWARD])
+
+    first.receive_frames = queue_forwarded_requests
+    replies = ask(world, world.name_of(followers[0].index), op="scan", deadline_ms=5000)
+    assert queued
+    assert not replies
+    for follower in followers:
+        impairing(Impairment.SLOW, 1 << first.index)(follower.node)
+    world.timeline.run(1.5)
+    assert [reply["keys"] for reply in replies] == [[KEY]]
 
 
 def test_leader_whose_link_flaps_hands_its_group_to_an_owner_that_only_remembers_an_earlier_outage():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvbus.client.machine.node_health import AWAIT_LINKS_ID, PROBE_ID
+from kvbus.client.machine.node_health import AWAIT_LINKS_ID, LAG_ID, PROBE_ID
 from kvbus.client.machine.node_selection import LinkState, NodeLinks, Reason
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.wire.cbor import dumps
@@ -86,3 +86,36 @@ def test_reads_leave_the_silent_peers_that_a_blamed_node_reports_as_hung():
         machine.sweep(now)
         sends += machine.flush(now)
     assert [send.address for send in sends if body(send)["op"] == "get"][-1] == A
+
+
+def test_reads_in_flight_leave_an_isolated_node_and_writes_stay():
+    machine = introduced()
+    sends = sent(machine, get(b"read"), put(b"written"))
+    (isolated,) = {send.address for send in sends}
+    others = [each for each in NODES if each != isolated]
+    machine.sweep(0.0)
+    _report(machine, others[0], unreachable=[isolated])
+    _report(machine, isolated, unreachable=others)
+    (again,) = [send for send in machine.flush(0.0) if body(send)["op"] in ("get", "put")]
+    assert body(again)["op"] == "get"
+    assert again.address in others
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_pinged"),
+    [
+        ({"id": LAG_ID}, False),
+        ({"id": PROBE_ID}, True),
+        ({"id": AWAIT_LINKS_ID, "version": 1, "removals": 0, "unreachable": [], "hung": [], "slow": []}, True),
+    ],
+    ids=["ping", "probe", "report"],
+)
+def test_node_is_pinged_if_its_latest_reply_was_not_timed(reply, is_pinged):
+    machine = introduced()
+    machine.sweep(1.9)
+    _report(machine, A)
+    for address in NODES:
+        machine.received(address, dumps({"id": LAG_ID, "ok": True}), 1.5)
+    machine.received(B, dumps({**reply, "ok": True}), 1.9)
+    sends = sent(machine, put(b"k"), now=2.0)
+    assert [send.address for send in sends if body(send)["id"] == LAG_ID] == [B] * is_pinged

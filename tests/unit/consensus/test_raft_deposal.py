@@ -78,3 +78,13 @@ def test_avoided_member_gets_a_pre_vote_only_if_no_other_has_won(seconds, is_gra
     replica = follower({LEADER: 1})
     replica.wait(seconds)
     assert grants(replica, LEADER, CHALLENGE) == is_granted
+
+
+@pytest.mark.parametrize(("rank", "role"), [(0, Role.PRE_CANDIDATE), (1, Role.CANDIDATE)])
+def test_first_election_after_a_start_does_not_wait_for_an_avoided_member(rank, role):
+    replica = Replica(log=(1,))
+    replica.ranks[LEADER] = rank
+    while replica.group.role is Role.FOLLOWER:
+        replica.wait(0.1)
+    replica.hear(OTHER, VoteResponse(replica.group.log.term + 1, True, True))
+    assert replica.group.role is role

@@ -22,10 +22,10 @@ class Observer:
         self.links, self._phase_ms, self._now_ms = Links(0, nodes), phase_ms, 0
         self.unanswered, self.round_trips, self._queries = {}, RoundTrips(lambda peer: peer), []
         members = [SimpleNamespace(name=f"n{each}", dc=str(each)) for each in range(nodes)]
-        self._detector = HangDetector(SimpleNamespace(members=members), self.links, self)
+        self.detector = HangDetector(SimpleNamespace(members=members), self.links, self)
         for peer in range(1, nodes):
             self.links.set(peer, True)
-        self._detector.step(Tick(0.0, 0).replace(links=[(peer, True) for peer in range(1, nodes)]), Effects())
+        self.detector.step(Tick(0.0, 0).replace(links=[(peer, True) for peer in range(1, nodes)]), Effects())
 
     def query(self, peer, now, out=None):
         self._queries.append((peer, now))
@@ -48,7 +48,7 @@ class Observer:
                 if self.unanswered[peer] <= queried_at:
                     del self.unanswered[peer]
             traffic(self, now)
-            self._detector.step(Tick(now, 0), Effects())
+            self.detector.step(Tick(now, 0), Effects())
         return (self._now_ms - START_MS - self._phase_ms) / 1000
 
 
@@ -85,8 +85,26 @@ def test_other_clock_queries_do_not_hide_an_unanswered_probe():
 def test_pause_of_the_observer_does_not_make_its_peer_hung():
     observer = Observer(3, phase_ms=0)
     for now in (0.5, 1.0, 11.0):
-        observer.links.own_pauses.poll(now, wake_at=observer._detector.check_at)
-        observer._detector.step(Tick(now, 0), Effects())
+        observer.links.own_pauses.poll(now, wake_at=observer.detector.check_at)
+        observer.detector.step(Tick(now, 0), Effects())
     assert not observer.links.is_hung(PEER)
-    observer._detector.step(Tick(11.5, 0), Effects())
+    observer.detector.step(Tick(11.5, 0), Effects())
     assert observer.links.is_hung(PEER)
+
+
+@pytest.mark.parametrize(
+    ("is_congested", "is_local", "is_blamed"), [(False, False, True), (True, True, True), (True, False, False)]
+)
+def test_congested_link_to_another_data_centre_is_not_the_fault_of_a_member(is_congested, is_local, is_blamed):
+    late = set()
+
+    def traffic(observer, now):
+        requests(observer, now)
+        late.add(observer.detector.late)
+        if is_congested:
+            observer.links.record_congestion(PEER, 0.1, now)
+
+    observer = Observer(3, 0)
+    observer.links.dc = str(PEER if is_local else 0)
+    assert observer.seconds_until_slow(traffic) < 5
+    assert observer.detector.failing == max(late) == is_blamed << PEER
