@@ -89,6 +89,18 @@ def test_read_in_flight_moves_away_from_a_hung_node():
     assert not failures(world, shells, get, seconds=4.5)
 
 
+def test_read_in_flight_moves_away_from_a_node_that_is_force_removed_before_it_is_reported_as_hung():
+    world = cluster(4)
+    shells = routing_clients(world)
+    world.hang("n4")
+    gets = [get(key) for key in KEYS]
+    for shell, each in zip(shells, gets, strict=True):
+        shell.submit(each)
+    world.client("n1").admin("leave", {"name": "n4", "lost": True})
+    world.timeline.run(1.5)
+    assert [each.outcome and each.outcome.values for each in gets] == [[b"v"]] * len(KEYS)
+
+
 def test_client_with_direct_routing_stays_on_its_isolated_node():
     world = cluster()
     shells = [world.open_shell("n3", "n1") for _ in KEYS]
