@@ -197,9 +197,6 @@ class NodeHealth:
         nodes = self._links.nodes
         for address, name in self._names().items():
             if address in nodes and self._accuses(report, address, name):
-                if name not in report.hung and nodes[address].probe_at == inf:
-                    # The node may be healthy and idle, so its silence counts from now.
-                    nodes[address].heard_at = now
                 self.suspect(address, now)
 
     def confirm_report(self, address: str, now: float) -> None:
