@@ -729,13 +729,11 @@ class World:
         ``end`` is the network endpoint of a clone.
         """
         me, topology = process.index, process.topology
-        for peer in map(NodeIndex, range(len(topology.members))):
-            is_member = topology.member_mask >> peer & 1
+        for index, member in enumerate(topology.members):
+            peer, is_member = NodeIndex(index), topology.member_mask >> index & 1
             if peer != me and is_member and peer not in process.peers:
                 # Either end closes a silent connection.
-                timeout_ms = min(
-                    process.config.failure_timeout_ms, self._failure_timeouts_ms[topology.members[peer].name]
-                )
+                timeout_ms = min(process.config.failure_timeout_ms, self._failure_timeouts_ms[member.name])
                 process.peers[peer] = self.network.connect(
                     me if end is None else end,
                     peer,
