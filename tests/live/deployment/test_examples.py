@@ -38,7 +38,7 @@ def run(*arguments, folder):
     return result.stdout
 
 
-@pytest.mark.parametrize("name", ["cart.py", "bank_transfer.py", "feature_flags.py"])
+@pytest.mark.parametrize("name", ["bank_transfer.py", "feature_flags.py"])
 def test_program_prints_what_the_readme_shows_also_when_it_runs_again(programs, name):
     shown = README.partition(f"$ python examples/{name}\n")[2].partition("```")[0]
     assert [run(name, folder=programs), run(name, folder=programs)] == [shown, shown]

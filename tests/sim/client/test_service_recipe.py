@@ -1,6 +1,5 @@
-"""The FastAPI recipe passes its own simulated test, and fails it without ``retry_writes``."""
+"""The FastAPI example passes its own simulated test, and fails it without ``retry_writes``."""
 
-import re
 import sys
 
 import pytest
@@ -11,8 +10,7 @@ from tests.tidy.tree import CHECKOUT
 
 @pytest.mark.parametrize("retry_writes", [True, False])
 def test_the_service_needs_only_retry_writes_to_survive_random_faults(tmp_path, retry_writes):
-    blocks = re.findall(r"```python\n(.*?)```", (CHECKOUT / "docs/guides/recipes.md").read_text("utf-8"), re.DOTALL)
-    program = "\n".join(block for block in blocks if "create_service" in block)
+    program = (CHECKOUT / "examples/test_device_service.py").read_text("utf-8")
     (tmp_path / "test_service.py").write_text(program.replace("retry_writes=True", f"retry_writes={retry_writes}"))
     run = run_program(sys.executable, "-m", "pytest", "-x", "--kvbus-seeds", "1-8", cwd=tmp_path, timeout=110)
     assert ("8 passed" if retry_writes else "RequestTimeout") in run.stdout, run.stdout
