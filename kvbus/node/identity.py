@@ -91,6 +91,21 @@ def do_not_wait(seconds: float) -> None:
 class NodeIdentity:
     """The contents of ``node.json``.
 
+    Four fields give the state of the directory. A dash means that the field can have any value.
+
+    ==========  ======  ========  =============  ==========  ==================================================
+    State       joined  copy_of   is_rebuilding  divergence  The state ends when
+    ==========  ======  ========  =============  ==========  ==================================================
+    new         False   0         False          empty       a member accepts the node
+    joined      True    0         False          empty       the directory is copied, rolled back or diverges
+    copied      -       positive  -              empty       a member accepts the node, which may start a rebuild
+    rebuilding  -       -         True           empty       the rebuild finishes, which sets ``rebuilt_in``
+    diverged    -       -         -              evidence    an operator empties the directory
+    ==========  ======  ========  =============  ==========  ==================================================
+
+    A directory can be copied and rebuilding at once. The only member of a cluster stays new until it admits another
+    node. ``loss`` is set only while the directory is rebuilding.
+
     Attributes:
         layout: Describes the settings that determine key placement and the members' short ids (their indexes). Under a
             different layout, this node's data would not be found, and another node could reuse its version numbers.
