@@ -40,7 +40,7 @@ def test_links_and_paths_in_pages_exist(page: Path) -> None:
 
 
 def test_table_of_safety_invariants_names_existing_code_and_tests() -> None:
-    page = (CHECKOUT / "docs/internals/cp.md").read_text(encoding="utf-8")
+    page = (CHECKOUT / "tests/README.md").read_text(encoding="utf-8").split("## Safety invariants")[1].split("\n## ")[0]
     rows = [line for line in page.splitlines() if line.startswith("|")]
     names = {name for span in re.findall(r"`([\w.]+)`", "\n".join(rows)) for name in span.split(".")}
     text = "\n".join(path.read_text(encoding="utf-8") for path in files() if path.suffix == ".py")

@@ -1,6 +1,6 @@
 """The exceptions to the promise of availability, which a liveness run recognises by the state of the cluster.
 
-This module has their exact conditions. docs/operations/recovery.md, "What keeps working", states their effects.
+This module has their exact conditions. CHECKERS.md, "Exemptions in liveness runs", states their effects.
 """
 
 from __future__ import annotations

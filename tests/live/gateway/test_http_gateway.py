@@ -306,7 +306,8 @@ def test_node_example_merges_siblings(http):
 
 @pytest.mark.long
 def test_go_example_holds_and_releases_a_lock(http, tmp_path):
-    (tmp_path / "lock.go").write_text(example("go", http), encoding="utf-8")
+    program = (CHECKOUT / "examples/go/http_lock.go").read_text(encoding="utf-8")
+    (tmp_path / "lock.go").write_text(program.replace("127.0.0.1:8080", str(http.address)), encoding="utf-8")
     assert run("go", "run", str(tmp_path / "lock.go")) == "holding the lock\nreleased: 204 No Content"
 
 

@@ -23,6 +23,7 @@ from tests.live.redis_gateway import (
     redis_gateway,
 )
 from tests.programs import output_of
+from tests.tidy.tree import CHECKOUT
 
 KEYSPACES = '[keyspaces.default]\nmode = "cp"\nplacement = "one"\ntyped = true\n'
 
@@ -106,7 +107,8 @@ def test_go_example_holds_and_releases_a_lock(gateway, tmp_path):
     need("go")
     if not Path("/usr/share/gocode/src/github.com/gomodule/redigo").is_dir():
         pytest.skip("install redigo (Debian: golang-github-gomodule-redigo-dev)")
-    (tmp_path / "lock.go").write_text(gateway.example("go"), encoding="utf-8")
+    program = (CHECKOUT / "examples/go/redis_lock.go").read_text(encoding="utf-8")
+    (tmp_path / "lock.go").write_text(program.replace("127.0.0.1:6379", f"127.0.0.1:{gateway.port}"), encoding="utf-8")
     environment = {**os.environ, "GOPATH": "/usr/share/gocode", "GO111MODULE": "off"}
     for _ in range(2):
         assert output_of("go", "run", "lock.go", cwd=tmp_path, env=environment) == "holding the lock\nreleased: true"
