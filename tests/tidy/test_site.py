@@ -16,6 +16,8 @@ MOVED_PAGES = {
     "docs/KEYS.md": "operations/security.md",
     "docs/KUBERNETES.md": "operations/kubernetes.md",
     "docs/OPERATING.md": "operations/runbooks.md",
+    # The manual of version 0.9.0 links to this page.
+    "docs/reference/replication.md": "../getting-started/concepts.md",
 }
 ALERTS_OF_0_1_0 = (
     "KvbusNoNodeAnswers", "KvbusMemberDown", "KvbusLinkDown", "KvbusQuorumFailures",
