@@ -24,6 +24,9 @@ The replica follows these rules:
   majority, it campaigns as in a leader transfer. Unlike a transfer, this needs no link to the leader.
 - Just after its start, a replica campaigns only if all connected members that it does not avoid grant its pre-vote. If
   the members were restored from disk images of different ages, the one with the newest log then becomes the leader.
+- A voter with a slow disk can respond after every election has timed out. Until the group has a leader, a candidate
+  therefore extends its elections by twice the delay of a late vote. During such an election it grants no pre-vote,
+  because a rival would otherwise depose it as soon as it had won.
 - A replica that may have lost votes or entries is a learner (see :mod:`.quorum`). After the learner has started, the
   leader appends an entry. The learner becomes a voter when it has that entry, and a quorum has acknowledged either
   the entry or a later heartbeat.
