@@ -50,7 +50,8 @@ def create_shop(client: Client) -> Starlette:
         carts.modify(user, lambda old: (old or set()) - bought)
         return PlainTextResponse(f"paid {total}, balance {balance}\n")
 
-    def report(request: Request, error: ClientError) -> PlainTextResponse:
+    def report(request: Request, error: Exception) -> PlainTextResponse:
+        assert isinstance(error, ClientError)
         outcome = "refused" if error.definite else "outcome unknown"
         return PlainTextResponse(f"{outcome}: {error.code}\n", 503)
 
