@@ -103,8 +103,7 @@ class PeerOutages:
                 if now < each.until and members >> peer & 1
             }
             links.on_probation = mask_of(list(failed_at))
-            links.failed_at = {peer: self._failures[peer].failed_at for peer in capped(failed_at, members.bit_count())}
-            links.mark(Impairment.PROBATION, mask_of(list(links.failed_at)))
+            links.mark(Impairment.PROBATION, mask_of(capped(failed_at, members.bit_count())))
 
     def _count_crashes(self, now: float) -> None:
         for peer in [peer for peer, failed_in in self._failed_in.items() if 0 < failed_in < self._incarnation_of(peer)]:

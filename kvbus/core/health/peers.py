@@ -115,8 +115,6 @@ class PeerHealth:
         self.hung: NodeMask = 0
         # All peers on probation, which impairs only some of them.
         self.on_probation: NodeMask = 0
-        # When each peer that is impaired by its probation has last failed.
-        self.failed_at: dict[NodeIndex, float] = {}
         # The peers whose links have recently been saturated by data, even if those links are idle now.
         self.narrow: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
@@ -402,7 +400,6 @@ class PeerHealth:
         """Return the reachable replicas for a request, with the most preferred one last.
 
         This node is preferred. Among peers of equal rank, the local ones come next, and ``turn`` rotates their order.
-        Peers on probation do not rotate, because the one that has failed last is the most likely to fail again.
         """
         local_mask = replicas.dc_masks.get(self.dc, 0)
         if replicas.mask == local_mask & self.responsive(now) & ~self._impaired:
@@ -410,10 +407,8 @@ class PeerHealth:
             return [*rotations[turn % len(rotations)]]
         rotations = _rotations(tuple([node for node in replicas.nodes if self._up >> node & 1]), self.me)
         near = local_mask | 1 << self.me
-        nodes = sorted(
-            rotations[turn % len(rotations)], key=lambda node: (near >> node & 1, -self.failed_at.get(node, -inf))
-        )
-        return self.ranked(reversed(nodes), now)[::-1]
+        by_distance = sorted(rotations[turn % len(rotations)], key=lambda node: near >> node & 1)
+        return self.ranked(reversed(by_distance), now)[::-1]
 
     def states(self, now: float) -> dict[NodeIndex, str]:
         """Return the state of each node as this node observes it: ``up``, ``silent`` (or hung) or ``down``."""

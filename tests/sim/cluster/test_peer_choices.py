@@ -328,17 +328,3 @@ def test_leader_whose_link_flaps_hands_its_group_to_an_owner_that_only_remembers
         world.timeline.run(5)
         leaders.append(leader(world))
     assert leaders[2:] == [steady.index] * 2
-
-
-def test_write_is_not_forwarded_to_the_replica_that_has_failed_last_if_all_are_on_probation():
-    world = cluster(6, "ap")
-    owners = world.owners("default", KEY)
-    for name in owners:
-        world.kill(name)
-        world.timeline.run(1)
-        world.start(name)
-        world.timeline.run(1)
-    forwards = record_receivers(world, outsider(world), ap.FORWARD)
-    put_through_outsider(world)
-    assert len(flat(forwards)) == 4
-    assert owners[-1] not in map(world.name_of, flat(forwards))
