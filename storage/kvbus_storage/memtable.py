@@ -52,9 +52,9 @@ class Memtable:
         self.tombstones = countOf(self._records.values(), TOMBSTONE)
         self._sorted = SortedKeys()
         self._data_bytes = sum(map(len, self._records)) + sum(map(len, self._records.values()))
-        # ``_data_bytes`` by keyspace and half of the partitions. The methods for caches and for retired memtables do
-        # not update it.
-        self._sizes: defaultdict[tuple[bytes, bool], int] = defaultdict(int)
+        # ``_data_bytes`` by the first five bytes of the keys, which give the keyspace and the half of the partitions.
+        # Only the sum of each half is exact. The methods for caches and for retired memtables do not update it.
+        self._sizes: defaultdict[bytes, int] = defaultdict(int)
         self._divide_change(self._records, repeat(None), self._data_bytes)
         self._overwrites = 0
         self.before_change: list[Callable[[Sequence[bytes]], None]] = []
@@ -135,7 +135,7 @@ class Memtable:
                 added_bytes = len(record) - len(old)
                 self._overwrites += 1
             self._data_bytes += added_bytes
-            self._sizes[key[:4], key[4:5] >= _UPPER_HALF] += added_bytes
+            self._sizes[key[:5]] += added_bytes
             return Undo(self, keys, (old,))
         if previous is None:
             previous = self.multi_get(keys)
@@ -160,14 +160,12 @@ class Memtable:
 
     def _divide_change(self, keys: Collection[bytes], previous: Iterable[bytes | None], added_bytes: int) -> None:
         """Attribute ``added_bytes`` to the keyspaces of the distinct ``keys``, whose entries were ``previous``."""
-        if keys and max(keys) < (space := min(keys)[:4]) + _UPPER_HALF:
-            self._sizes[space, False] += added_bytes
+        if keys and max(keys) < (first := min(keys))[:4] + _UPPER_HALF:
+            self._sizes[first[:5]] += added_bytes
             return
         sizes = self._sizes
         for key, old, new in zip(keys, previous, map(self.get, keys), strict=False):
-            sizes[key[:4], key[4:5] >= _UPPER_HALF] += (0 if new is None else len(key) + len(new)) - (
-                0 if old is None else len(key) + len(old)
-            )
+            sizes[key[:5]] += (0 if new is None else len(key) + len(new)) - (0 if old is None else len(key) + len(old))
 
     def _notify_before_change(self, keys: Sequence[bytes]) -> None:
         for callback in self.before_change:
@@ -292,9 +290,11 @@ class Memtable:
 
     def keyspace_bytes(self, spaces: Sequence[int], partitions: int) -> list[int]:
         """Return each keyspace's part of :attr:`data_bytes`, without the receipts of a cluster of ``partitions``."""
-        get, has_upper_half = self._sizes.get, partitions > ALL_PARTITIONS // 2
-        heads = [space.to_bytes(4) for space in spaces]
-        return [get((head, False), 0) + (get((head, True), 0) if has_upper_half else 0) for head in heads]
+        totals, has_upper_half = defaultdict[bytes, int](int), partitions > ALL_PARTITIONS // 2
+        for prefix, size_bytes in self._sizes.items():
+            if has_upper_half or prefix[4:] < _UPPER_HALF:
+                totals[prefix[:4]] += size_bytes
+        return [totals[space.to_bytes(4)] for space in spaces]
 
     def has_tombstone_in(self, first: bytes, last: bytes) -> bool:
         """Return whether any key from ``first`` to ``last``, inclusive, has a tombstone."""
