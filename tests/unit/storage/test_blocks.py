@@ -227,11 +227,23 @@ def test_skewed_reads_are_served_mostly_from_the_cache() -> None:
     assert reader.cache.misses == 20_000 - hits
 
 
-def test_full_cache_admits_a_large_record_at_its_second_read() -> None:
+def test_large_records_that_are_read_once_are_not_cached() -> None:
     reader = Reader(200_000)
     for number in range(1000):
         reader.ask(number, 10_000)
-    assert list(reader.kept()) == list(range(19))
+    assert (reader.cache.used_bytes, reader.cache.misses) == (0, 1000)
+
+
+def test_large_records_that_fit_are_all_cached_at_their_second_read() -> None:
+    reader = Reader(200_000)
+    assert [sum(reader.ask(number, 10_000) for number in range(19)) for _ in range(3)] == [0, 0, 19]
+
+
+def test_full_cache_admits_a_large_record_at_its_second_read() -> None:
+    reader = Reader(200_000)
+    for number in range(1000):
+        reader.ask(number // 2, 10_000)
+    assert len(reader.kept()) == 19
     assert [reader.ask(5000, 10_000) for _ in range(3)] == [False, False, True]
     assert reader.cache.used_bytes <= 200_000
 

@@ -330,3 +330,18 @@ def test_records_overwritten_meanwhile_do_not_reappear(is_frozen: bool) -> None:
     expected = [b"new"] * 10 + [None] * gone + [b"old"] * (30 - gone)
     assert engine.multi_get(keys) == expected
     assert not {key for key, _ in engine._row_cache.items()}.intersection(keys[:20])
+
+
+def test_large_record_that_is_overwritten_and_read_in_turn_is_loaded_once_per_flush() -> None:
+    _, engine, worker = flushed(options=ROOMY)
+    put(engine, b"hot", record=bytes(10_000))
+    for turn in range(5):
+        engine.flush()
+        worker.drain()
+        misses = engine.stats()["cache_misses"]
+        for number in range(10):
+            (before,) = engine.multi_get([b"hot"])
+            assert engine.get(b"hot") == before
+            put(engine, b"hot", record=bytes([turn, number]) * 5000)
+        assert engine.stats()["cache_misses"] - misses <= 1
+    assert engine.stats()["cache_bytes"] == 0
