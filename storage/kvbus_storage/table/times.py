@@ -114,9 +114,14 @@ class TimesBuilder:
             skipped = bisect_right(ends, begin)
             if (section := self._sections.get(head)) is None:
                 section = self._sections[head] = _OpenSection(first + skipped, self._times.get(space_of_key(head)))
+            deaths, writes = _times_of(section, head, records[begin:end], has_tombstones)
+            if len(ends) == len(keys):
+                # Each record has a block of its own, so its times are those of its block.
+                section.deaths += deaths
+                section.writes += writes
+                continue
             bounds = [0, *(each - begin for each in ends[skipped : bisect_left(ends, end)]), end - begin]
             blocks = list(map(slice, bounds, bounds[1:]))
-            deaths, writes = _times_of(section, head, records[begin:end], has_tombstones)
             section.deaths += map(min, map(deaths.__getitem__, blocks))
             section.writes += map(max, map(writes.__getitem__, blocks))
 

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvbus.errors import CorruptionError
+from kvbus.ports.engine import RecordTimes
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.disk_file import MemoryFile
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.merge import Chunk
+from kvbus_storage.table import writer
 from kvbus_storage.table.bloom import hash_key
 from kvbus_storage.table.cache import BlockCache
 from kvbus_storage.table.compression import Compression
@@ -24,12 +29,14 @@ from kvbus_storage.table.format import (
     decode_index,
     encode_footer,
     encode_index,
+    plain_trailer,
     separator,
     table_name,
     table_number,
 )
 from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import Table, open_table
+from kvbus_storage.table.writer import SHORT_SYNC_BYTES
 from kvbus_storage.tombstone import TOMBSTONE
 
 LOWEST, HIGHEST = b"", b"\xff" * 8
@@ -175,3 +182,61 @@ def test_names_of_tables_round_trip() -> None:
     assert [table_number(name) for name in ("table-1", "table-00000001.tmp", "xtable-00000001", "table-")] == [None] * 4
     names = [table_name(number) for number in (1, 2, 10)]
     assert bisect_left(names, table_name(2)) == 1
+
+
+def large_sample(seed: int) -> dict[bytes, bytes]:
+    """Return series of random and of compressible records around a block's size, with tombstones and small ones."""
+    random, records = Random(seed), list[bytes]()
+    while len(records) < 600:
+        size = random.choice((5, 2030, 2047, 3000, 4080, 10_000))
+        make = random.choice((random.randbytes, random.randbytes, bytes))
+        records += [make(size + random.randrange(4)) for _ in range(random.randrange(1, 40))]
+        records += random.choice(([], [TOMBSTONE], [TOMBSTONE] * 3, [b""], [random.randbytes(200_000)]))
+    keys = {bytes(5) + bytes([random.randrange(8)]) + random.randbytes(random.randrange(1, 30)) for _ in records}
+    return dict(zip(sorted(keys), records, strict=False))
+
+
+def lengths_of(records: Sequence[bytes]) -> list[float]:
+    return [float(len(record)) for record in records]
+
+
+@pytest.mark.parametrize("how", ["none", "lz4", "zstd"])
+@pytest.mark.parametrize("seed", range(6))
+def test_bulk_writes_give_the_same_bytes_and_fsyncs(how: Compression, seed: int) -> None:
+    entries, times = large_sample(seed), {0: RecordTimes(lengths_of, lengths_of)}
+    plan = replace(PLAN, compression=how, block_bytes=4096, sync_bytes=SHORT_SYNC_BYTES, times=times)
+
+    def write() -> tuple[list[bytes], list[int]]:
+        with patch.object(MemoryFile, "append", autospec=True, side_effect=MemoryFile.append) as append:
+            disk, tables = written(entries, (7, 64, 1000)[seed % 3], plan)
+        assert dict(pair for table in tables for pair in scanned(table)) == entries
+        # The writer fsyncs after each append.
+        appended = [len(call.args[1]) for call in append.call_args_list]
+        return [disk.read(table_name(table.number)) for table in tables], appended
+
+    with patch.object(writer, "plain_trailer", wraps=plain_trailer) as bulk_trailer:
+        in_bulk = write()
+    assert bulk_trailer.call_count > 50
+    with patch.object(writer, "_BULK_BYTES", 0):
+        assert write() == in_bulk
+
+
+def test_tombstones_that_fill_a_block_stay_tombstones() -> None:
+    entries = {b"%070d" % number: TOMBSTONE for number in range(5)}
+    _, (table,) = written(entries, plan=replace(PLAN, block_bytes=16))
+    assert [table.find(key) is TOMBSTONE for key in entries] == [True] * 5
+
+
+def test_writer_gives_way_between_large_records() -> None:
+    give_way, record = Mock(), Random(1).randbytes(10_000)
+    written({b"%03d" % number: record for number in range(100)}, 100, replace(PLAN, give_way=give_way))
+    assert give_way.call_count >= 100 * len(record) // (128 << 10)
+
+
+def test_time_index_has_the_times_of_each_large_record() -> None:
+    entries = {bytes(5) + bytes([number // 4, number]): bytes(5000 + number) for number in range(12)}
+    _, (table,) = written(entries, 5, replace(PLAN, times={0: RecordTimes(lengths_of, lengths_of)}))
+    section = table.section(bytes(5) + b"\1")
+    assert section is not None
+    assert section.first_block == 4
+    assert [list(times) for times in table.read_times(section)] == [[5004, 5005, 5006, 5007]] * 2
