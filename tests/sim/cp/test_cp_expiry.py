@@ -10,6 +10,7 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus_modes.cp.raft import expiry, receipts
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
+from kvbus_storage.table.table import Table
 from tests.sim.worlds import settled_world
 
 
@@ -105,6 +106,26 @@ def test_removal_keeps_up_with_20_000_expiries_per_second() -> None:
             client.put_many({b"%d %d" % (number, batch): b"" for number in range(1000)}, ttl_ms=100)
             world.timeline.run(0.05)
     assert stored(world) < 8000
+
+
+def test_expired_records_among_many_live_ones_are_removed_in_few_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = one_leader()
+    with world.client("n1") as client:
+        for batch in range(40):
+            keys = [b"%d %d" % (number, batch) for number in range(500)]
+            client.put_many(dict.fromkeys(keys, b""), ttl_ms=2000 + 100 * batch)
+    examined, entries = [], Table.entries
+
+    def recording_entries(table, block):
+        keys, records = entries(table, block)
+        examined.extend(keys)
+        return keys, records
+
+    world.timeline.run(1.5)
+    monkeypatch.setattr(Table, "entries", recording_entries)
+    world.timeline.run(8)
+    assert stored(world) == 0
+    assert 20_000 <= len(examined) < 5 * 20_000
 
 
 def test_receipts_are_removed_while_keys_keep_expiring(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,9 @@ _MAX_READS, _MAX_STEP_KEYS, _MAX_STEP_BYTES = 8, 1200, 4 << 20
 """The limits on one step, which bound the delay of requests."""
 _FEW_KEYS = 12
 """A step ends early after a full read that finds fewer expired records than this."""
-_BATCH_KEYS, _PAUSE_SECONDS_PER_KEY, _MAX_PAUSE_SECONDS = 500, 0.1, 2.0
+_BATCH_KEYS, _INTERVAL_SECONDS_PER_KEY, _MAX_INTERVAL_SECONDS = 500, 0.1, 2.0
+_BATCH_KEYS_PER_READ = 100
+"""The next pass waits for this many expired records for each read of this pass. A read examines about 400 records."""
 _CORRUPT_PAUSE_SECONDS = 600.0
 
 
@@ -31,9 +33,11 @@ class _Progress:
     Attributes:
         starts: The next engine key of each partition that the current pass has not finished.
         expired_count: The number of expired records that the pass has found.
+        read_count: The number of reads of the time index in the pass.
         removal_index: The log index of the last removal. The next pass waits until that entry is applied.
         due_at: The time from which the group may take its next step.
         began_ms: The start of the current pass, even if that pass has nothing to read.
+        began_at: The same start on the monotonic clock.
         caught_up_ms: The start of the previous pass, which found all records that had expired by then.
         is_first_pass: Whether the current pass is the first since this node became the leader.
         corrupt_until: The time until which passes skip each corrupt partition.
@@ -41,20 +45,24 @@ class _Progress:
 
     starts: list[bytes] = field(default_factory=list[bytes])
     expired_count: int = 0
+    read_count: int = 0
     removal_index: int = 0
     due_at: float = 0.0
     began_ms: float = inf
+    began_at: float = 0.0
     caught_up_ms: float = inf
     is_first_pass: bool = True
     corrupt_until: dict[bytes, float] = field(default_factory=dict[bytes, float])
 
-    def pause_seconds(self) -> float:
-        """Return the pause after a pass, in which about ``_BATCH_KEYS`` more records expire at the current rate.
+    def interval_seconds(self) -> float:
+        """Return the time from the start of a pass to that of the next, in which one batch of records expires.
 
-        Records that are removed together share block reads and a log entry. Rare expiries are removed promptly.
+        Records that are removed together share block reads and a log entry. If the expired records are scattered among
+        live ones, each pass reads the same blocks, so the batch is larger. Rare expiries are removed promptly.
         """
         seconds_per_key = (self.began_ms - self.caught_up_ms) / 1000 / max(self.expired_count, 1)
-        return min(_BATCH_KEYS * seconds_per_key, self.expired_count * _PAUSE_SECONDS_PER_KEY, _MAX_PAUSE_SECONDS)
+        batch_keys = max(_BATCH_KEYS, _BATCH_KEYS_PER_READ * self.read_count)
+        return min(batch_keys * seconds_per_key, self.expired_count * _INTERVAL_SECONDS_PER_KEY, _MAX_INTERVAL_SECONDS)
 
 
 class ExpiryCollector:
@@ -101,7 +109,7 @@ class ExpiryCollector:
         if keys := self._read(group_id, progress, now, wall_ms):
             progress.expired_count += len(keys)
             progress.removal_index = self._groups[group_id].log.last_index + 1
-        progress.due_at = now if progress.starts else now + progress.pause_seconds()
+        progress.due_at = now if progress.starts else max(now, progress.began_at + progress.interval_seconds())
         self.is_scanning = len(waiting) > 1 or bool(progress.starts)
         return group_id, keys
 
@@ -123,7 +131,8 @@ class ExpiryCollector:
         ]
         progress.is_first_pass = progress.began_ms == inf
         progress.caught_up_ms, progress.began_ms = min(progress.began_ms, wall_ms), wall_ms
-        progress.expired_count = 0
+        progress.began_at = now
+        progress.expired_count = progress.read_count = 0
 
     def _read(self, group_id: int, progress: _Progress, now: float, wall_ms: int) -> list[bytes]:
         """Continue a pass, and return the expired keys."""
@@ -132,6 +141,7 @@ class ExpiryCollector:
             if not progress.starts or len(keys) >= _MAX_STEP_KEYS or size_bytes >= _MAX_STEP_BYTES:
                 break
             start = progress.starts.pop()
+            progress.read_count += 1
             try:
                 pairs, next_start = self._index.read_dead(start, wall_ms)
             except CorruptionError:
