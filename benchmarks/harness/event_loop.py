@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from importlib.metadata import PackageNotFoundError, version
+from typing import TypeVar
+
+Result = TypeVar("Result")
 
 
 def uvloop_version() -> str | None:
@@ -15,12 +18,11 @@ def uvloop_version() -> str | None:
         return None
 
 
-def run(main: Coroutine[object, object, None]) -> None:
-    """Run ``main`` to completion."""
+def run(main: Coroutine[object, object, Result]) -> Result:
+    """Run ``main`` to completion, and return its result."""
     if uvloop_version() is None:
-        asyncio.run(main)
-        return
+        return asyncio.run(main)
     import uvloop
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(main)
+        return runner.run(main)
