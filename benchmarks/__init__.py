@@ -21,4 +21,6 @@ middle third. A read that misses a session counts as ``DegradedMiss`` if the rea
 ``LostSession`` otherwise. Unless ``--rate`` is given, the load is 0.7 times the sustainable rate S, which
 :mod:`benchmarks.endurance_search` finds on a separate cluster. ``--spike`` adds two minutes at 3 S and the recovery.
 :mod:`benchmarks.endurance_checks` has the conditions that decide the exit status.
+
+``benchmarks.expiring_keys`` writes only new keys with a TTL, at a fixed rate, and checks that their removal keeps up.
 """

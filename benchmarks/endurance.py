@@ -1,4 +1,9 @@
-"""``python -m benchmarks.endurance``: check that a cluster stays level under a steady load and survives a spike."""
+"""``python -m benchmarks.endurance``: check that a cluster stays level under a steady load and survives a spike.
+
+``--rate`` and the spike change only the number of new sessions. The other workloads send about 120 calls per second at
+any rate, so the rate says little about the capacity for keys with a TTL. :mod:`benchmarks.expiring_keys` measures that.
+The slowest calls connect a new client or scan a queue. They are more than 1 % of the calls, so they determine the p99.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ _SAMPLE_SECONDS = 5.0
 _SAMPLES_PER_LINE = 6
 _READY_SECONDS = 120.0
 _STEADY_LOAD, _SPIKE_LOAD = 0.7, 3.0
-"""The rates as multiples of the sustainable rate S."""
+"""The rates of the sessions, as multiples of the rate S that is sustainable together with the other workloads."""
 _SPIKE_SECONDS = 120.0
 _MIN_RECOVERY_SECONDS, _MAX_RECOVERY_SECONDS = 180.0, 1080.0
 """The run ends when the backlog has been at its earlier level for a minute.
@@ -65,8 +70,9 @@ def main(
         int | None,
         typer.Option(
             min=1,
-            help="New AP sessions per second. CP gets a fifth as many. The rate counts as 0.7 S. Without this option, "
-            "a search of five minutes finds the sustainable rate S.",
+            help="New AP sessions per second. CP gets a fifth as many. The rate counts as 0.7 S, where S is the rate "
+            "that is sustainable together with the other workloads. Without this option, a search of five minutes "
+            "finds S.",
         ),
     ] = None,
     spike: Annotated[bool, typer.Option("--spike", help="Add two minutes at 3 S, and check the recovery.")] = False,

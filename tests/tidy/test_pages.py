@@ -75,14 +75,6 @@ def test_ci_runs_the_tests_once_with_the_readme_command() -> None:
     assert [step for step in steps if re.match(r"make \w", step)] == ["make lint", "make test", "make test-data"]
 
 
-def test_weekly_endurance_run_has_the_load_that_the_manual_plans_with() -> None:
-    page = (CHECKOUT / "docs" / "operations" / "deploying.md").read_text(encoding="utf-8")
-    (rate,) = re.findall(r"^\| New keys with a TTL[^|]*\| ([\d,]+) \|", page, re.M)
-    (utilization,) = re.findall(r"Divide the sum by (0\.\d+)", page)
-    planned = round(int(rate.replace(",", "")) * float(utilization))
-    assert f" --rate {planned} --spike\n" in (CHECKOUT / ".ci" / "weekly").read_text(encoding="utf-8")
-
-
 def test_broken_links_and_paths_are_detected() -> None:
     text = (
         "`kvbus/gone.py` `kvbus/core/` `gone.py` [a](docs/GONE.md) [b](README.md#gone) [c](https://a.b/x) [d](#limits)"
