@@ -5,8 +5,7 @@ of one of their own earlier puts. Messages between replicas are delayed and reor
 Replicas restart cleanly and uncleanly, and an unclean restart may lose the log append of the put in flight.
 
 For each write, the oracle keeps a bit mask of the writes that the client had been shown. A write may disappear only if
-another write had seen it. In long histories, a write that was overwritten on one replica may disappear early on
-another, because a context closes its gaps with such writes. The last tests show that the checker detects injected bugs.
+another write had seen it. The last tests show that the checker detects injected bugs.
 """
 
 from __future__ import annotations
@@ -36,14 +35,13 @@ Reply: TypeAlias = Callable[[bytes, bytes], bytes]
 
 
 class Token(NamedTuple):
-    """A context that a client holds, the writes that it was shown with it, and all writes that it may replace."""
+    """A context that a client holds, and the writes that it was shown with it."""
 
     context: bytes
     seen: int
-    allowed: int
 
 
-BLIND = Token(b"", 0, 0)
+BLIND = Token(b"", 0)
 
 
 def as_it_is(reply: bytes, _record: bytes) -> bytes:
@@ -82,7 +80,6 @@ class History:
         # The oracle records the writes that each write had seen, the deletes, and the writes that each replica
         # received.
         self.seen: list[int] = []
-        self.allowed: list[int] = []
         self.deletes = 0
         self.heard = [0 for _ in REPLICAS]
 
@@ -91,8 +88,6 @@ class History:
         self.act()
         while self.in_flight:
             self.deliver_one()
-        # Once every replica has all writes, a write may be missing only if another write had seen it.
-        self.allowed = self.seen
         for replica in REPLICAS:
             self.judge(replica)
         if len(set(self.records)) > 1:
@@ -117,10 +112,6 @@ class History:
     def choose_token(self, client: int) -> Token:
         return BLIND if self.random.random() < 0.35 else self.random.choice(self.tokens[client])
 
-    def gap_closers(self, replica: int) -> int:
-        """Return the further writes that a write on the replica may replace. A short history closes no gaps."""
-        return 0
-
     def write(self, client: int, replica: int) -> None:
         token = self.choose_token(client)
         write = len(self.seen)
@@ -132,11 +123,10 @@ class History:
 
         bit = 1 << write
         # The write also replaces its coordinator's tombstones and the writes that they had deleted.
-        seen, allowed = token.seen, token.allowed | self.gap_closers(replica)
-        for deleted in members(self.live(replica, self.allowed) & self.deletes):
+        seen = token.seen
+        for deleted in members(self.live(replica) & self.deletes):
             seen |= 1 << deleted | self.seen[deleted]
         self.seen.append(seen)
-        self.allowed.append(allowed := allowed | seen)
         self.deletes |= bit if deletes else 0
         heard = self.heard[replica] | bit
         others = [other for other in REPLICAS if other != replica]
@@ -147,7 +137,7 @@ class History:
             others.append(replica)
         else:
             self.records[replica], self.heard[replica] = record, heard
-            self.tokens[client].append(Token(self.reply(reply, record), seen | bit, allowed | bit))
+            self.tokens[client].append(Token(self.reply(reply, record), seen | bit))
         self.in_flight.extend((other, record, heard) for other in others)
 
     def get(self, client: int, replica: int) -> None:
@@ -155,9 +145,10 @@ class History:
         if record is None:
             return
         self.judge(replica)
-        heard = self.heard[replica]
-        shown, allowed = self.overwritten(replica, self.seen), self.overwritten(replica, self.allowed)
-        self.tokens[client].append(Token(read(record, 0)[1], heard | shown, heard | allowed))
+        shown = self.heard[replica]
+        for write in members(shown):
+            shown |= self.seen[write]
+        self.tokens[client].append(Token(read(record, 0)[1], shown))
 
     def restart_cleanly(self, replica: int) -> None:
         old = self.leases[replica]
@@ -176,15 +167,12 @@ class History:
         if self.dots.setdefault(dot, write) != write:
             self.faults.append("dot issued twice")
 
-    def overwritten(self, replica: int, replaced_by: list[int]) -> int:
+    def live(self, replica: int) -> int:
+        """Return the writes and deletes that the replica received and that none of the others had seen."""
         overwritten = 0
         for write in members(self.heard[replica]):
-            overwritten |= replaced_by[write]
-        return overwritten
-
-    def live(self, replica: int, replaced_by: list[int]) -> int:
-        """Return the writes and deletes that the replica received and that none of the others replaces."""
-        return self.heard[replica] & ~self.overwritten(replica, replaced_by)
+            overwritten |= self.seen[write]
+        return self.heard[replica] & ~overwritten
 
     def judge(self, replica: int) -> None:
         """Compare the replica's values with the writes that it received and that none of the others had seen."""
@@ -193,15 +181,16 @@ class History:
             if heard:
                 self.faults.append("write lost")
             return
-        required, live = self.live(replica, self.allowed), self.live(replica, self.seen)
+        live = self.live(replica)
         present = 0
         for value in read(record, 0)[0]:
             present |= 1 << int(value)
-        if required & ~self.deletes & ~present:
+        expected = live & ~self.deletes
+        if expected & ~present:
             self.faults.append("write lost")
-        if present & (~live | self.deletes):
+        if present & ~expected:
             self.faults.append("overwritten or deleted write is back")
-        if not required.bit_count() <= len(spans(record)) <= live.bit_count():
+        if len(spans(record)) != live.bit_count():
             self.faults.append("wrong number of siblings")
 
 
@@ -231,9 +220,6 @@ class LongHistory(History):
 
     def choose_token(self, client: int) -> Token:
         return super().choose_token(client) if self.random.random() < 0.02 else self.tokens[client][-1]
-
-    def gap_closers(self, replica: int) -> int:
-        return self.overwritten(replica, self.allowed)
 
 
 def members(mask: int) -> list[int]:

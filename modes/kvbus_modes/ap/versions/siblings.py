@@ -10,8 +10,7 @@ The following rules apply:
   issued and then lost.
 - A write replaces the versions that its context covers. A write without a context replaces all versions that its
   coordinator holds. Every write also replaces the coordinator's deleted and expired versions, along with the older
-  versions that those had replaced. A context with many single dots also takes over the dots that the coordinator's
-  versions have replaced, which closes its gaps.
+  versions that those had replaced.
 - A put returns the new version's context plus its dot, and never more. A later write with that context therefore keeps
   the siblings that the put did not replace.
 
@@ -79,7 +78,7 @@ Larger siblings may not fit in a reply, and a client that cannot read them canno
 """
 
 _FEW_SINGLES = 16
-"""The number of single dots at which a write begins to keep its context small. See RECORD.md, "Gaps"."""
+"""The number of single dots in an epoch at which a write leaves that epoch. See RECORD.md, "Gaps"."""
 
 _peek = Struct("<3x12sQ8xBI").unpack_from
 """Unpacks a single-sibling record's actor (as bytes), counter, flags and context length."""
@@ -362,11 +361,6 @@ def _coordinate_any(
             ]
             if inherited:
                 seen = seen.join(_joined(current, inherited))
-                context = seen.to_bytes()
-            if sum(len(singles) for _, singles in seen.events.values()) >= _FEW_SINGLES:
-                # The stored contexts hold only dots that are obsolete already, so no stored sibling is replaced.
-                stored = (current[span.context_begin : span.value_begin] for span in spans(current))
-                seen = join_all([seen, *map(Context.from_bytes, stored)])
                 context = seen.to_bytes()
     dot = _next_dot(known, seen, lease)
     (server, epoch), counter = dot
