@@ -8,7 +8,7 @@ from tests.tidy.tree import SHIPPED, Source, dotted, sources
 
 _HOME = "kvbus/core/health/"
 _MASKS = ("marked", "on_probation", "_impaired")
-_MASKS_OF_LINKS = ("hung", "narrow")
+_MASKS_OF_LINKS = ("hung", "crashed", "narrow")
 """Other objects have attributes with these names too, so they count only on an object that is called links."""
 
 
@@ -27,6 +27,6 @@ def test_masks_of_health_stay_in_their_package():
     assert [use for path, uses in users.items() if not path.startswith(_HOME) for use in uses] == []
 
 
-@pytest.mark.parametrize("text", ["health.marked[SLOW] >> peer & 1", "self._links.hung", "node.links.narrow = 0"])
+@pytest.mark.parametrize("text", ["health.marked[SLOW] >> peer & 1", "self._links.hung", "node.links.crashed = 0"])
 def test_use_of_a_mask_is_detected(text):
     assert mask_uses(Source("kvbus/node/machine.py", text))

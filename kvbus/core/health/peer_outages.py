@@ -20,7 +20,7 @@ STOPPING = b"\x3b"
 
 
 class PeerOutages:
-    """Maintains the signals probation and stopping, and announces this node's own stop.
+    """Maintains the signals probation, crashed and stopping, and announces this node's own stop.
 
     Args:
         peer_supports: A function that returns whether a peer has announced a feature.
@@ -82,6 +82,7 @@ class PeerOutages:
                 elif lost >> peer & 1:
                     self._failures[peer].record_failure(now)
                     self._failed_in[peer] = self._incarnation_of(peer)
+                    links.crashed &= ~(1 << peer)
             for peer, outages in self._failures.items():
                 if outages.until == inf and (disconnected | lost & ~links.narrow) >> peer & 1:
                     self._faults[peer].record_failure(now)
@@ -110,6 +111,7 @@ class PeerOutages:
             del self._failed_in[peer]
             self._crashes[peer].record_failure(now)
             self._crashes[peer].record_recovery(now)
+            self._links.crashed |= 1 << peer
 
     def announce_stop(self, out: Effects) -> None:
         """Notify the connected peers that have not been notified on their current link."""

@@ -113,8 +113,9 @@ class PeerHealth:
         self._up: NodeMask = 1 << me
         # The peers that are connected but hung. They are not in ``_up``.
         self.hung: NodeMask = 0
-        # All peers on probation, which impairs only some of them.
+        # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
         self.on_probation: NodeMask = 0
+        self.crashed: NodeMask = 0
         # The peers whose links have recently been saturated by data, even if those links are idle now.
         self.narrow: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
@@ -350,12 +351,16 @@ class PeerHealth:
         """Return the reachable peers that are slow or on probation."""
         return self._impaired and self._up & (self.marked[Impairment.SLOW] | self.marked[Impairment.PROBATION])
 
+    def badly_linked(self) -> NodeMask:
+        """Return the unreliable peers whose link may be at fault, because their latest outage was not a crash."""
+        return self.unreliable() & ~self.crashed
+
     def well_linked(self) -> NodeMask:
         """Return the reachable nodes whose links give no cause for doubt.
 
         A node avoids at most half of the members, but a fault of its own network puts all its peers on probation.
         """
-        return self.reachable() & ~(self.unreliable() | self.on_probation)
+        return self.reachable() & ~(self.badly_linked() | self.on_probation & ~self.crashed)
 
     def reasons_to_depose(self, leader: NodeIndex, now: float) -> int:
         """Return the sum of the impairments for which this node would depose ``leader``."""

@@ -14,6 +14,7 @@ slow       ``UNANSWERED_PROBES`` or              ``SLOW_SECONDS``           ``SL
            ``LATE_PROBES``
 probation  down, hung or slow without notice     ``PROBATION_SECONDS``      ``PROBATION``, for at       peer_outages
                                                                             most half of the members
+crashed    a restart follows such an outage      until the next outage      The link is not blamed.     peer_outages
 congested  data moves over the link, but is      ``CONGESTION_SECONDS``     Timeouts are extended by    the transport
            queued on the way                                                ``delays``.
 narrow     slow while congested                  ``NARROW_SECONDS``         Followers depose the peer,  hang_detector

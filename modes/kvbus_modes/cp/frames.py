@@ -47,8 +47,11 @@ In a SNAPSHOT_ANSWER, the flag declines the snapshot for any reason.
 """
 REACHES_ALL, REACHES_SOME = 4, 8
 """Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some. Older releases set neither."""
-AVOIDS_SOME = 16
-"""A flag of the same frame: a connected member is slow or on probation. Earlier versions also use 32 and 64."""
+AVOIDS_SOME, AVOIDS_ONLY_CRASHED = 16, 64
+"""Flags of the same frame: a connected member is slow or on probation, and all such members have only crashed.
+
+Version 0.6.0 also uses the flag 32.
+"""
 SHORT = 1
 """A flag for short responses, which carry one revision for all operations.
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from kvbus.core.keyspace import Keyspace
 from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.surveys import led_by
 from tests.sim.worlds import settled_world
 
 
@@ -52,3 +53,16 @@ def test_witness_hands_a_group_to_its_only_owner():
     cluster.world.start("n1")
     cluster.run(10)
     assert [cluster.node(name).stats()["cp_leaders"] for name in ("n1", "n3")] == [4, 0]
+
+
+def test_member_that_restarts_after_the_crash_of_another_does_not_take_all_groups() -> None:
+    """The restarted member has forgotten the crash, but that does not make its links better than the others'."""
+    keyspaces = {"default": Keyspace(name="default", mode="cp")}
+    world = settled_world(3, seed=0, partitions=16, raft_groups=16, keyspaces=keyspaces, run_seconds=12)
+    for name, end in (("n1", world.kill), ("n2", world.stop)):
+        end(name)
+        world.timeline.run(4)
+        world.start(name)
+        world.timeline.run(5)
+    world.timeline.run(10)
+    assert led_by(world, "n3") > 0

@@ -23,6 +23,8 @@ CASES = {
     "only an owner on probation has all links": (BROKEN, (SILENT, None), (PROBATION, BAD), BRIDGES),
     "only a slow owner has all links": (BROKEN, (SILENT, None), (SLOW, GOOD), STAYS),
     "a link of the leader is bad": (BAD, (PROBATION, BAD), (0, GOOD), BRIDGES),
+    "the bad link leads to a crashed member": (BAD, (PROBATION, BAD), (0, Reach.CRASHED_PEER), BRIDGES),
+    "another owner knows of a crash": (GOOD, (0, GOOD), (0, Reach.CRASHED_PEER), STAYS),
     "the preferred owner has a bad link too": (BAD, (0, BAD), (PROBATION, BAD), STAYS),
     "only the preferred owner has no bad link": (BAD, (0, GOOD), (0, BAD), Choice(0, avoids_link=True)),
     "a member does not notice its own pauses": (BAD, (PROBATION, GOOD), (0, BAD), STAYS),

@@ -14,7 +14,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.features import RACK_LEADERS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.ports.mode import ModeContext
-from kvbus_modes.cp.frames import AVOIDS_SOME, REACHES_ALL, REACHES_SOME
+from kvbus_modes.cp.frames import AVOIDS_ONLY_CRASHED, AVOIDS_SOME, REACHES_ALL, REACHES_SOME
 from kvbus_modes.cp.raft.wanted_leader import Choice, Owner, Reach, wanted_leader
 
 _STABLE_SECONDS = 2.0
@@ -31,13 +31,17 @@ _REPEAT_RETURN_SECONDS = 60.0
 def reach_flags(topology: Topology, links: Links) -> int:
     """Return the flags of HEARTBEAT_ANSWERS that report how well this node reaches the members."""
     flags = REACHES_SOME if topology.member_mask & ~links.reachable() else REACHES_ALL
-    return flags | AVOIDS_SOME if links.unreliable() else flags
+    if links.unreliable():
+        flags |= AVOIDS_SOME if links.badly_linked() else AVOIDS_SOME | AVOIDS_ONLY_CRASHED
+    return flags
 
 
 def _reach_of(flags: int) -> Reach | None:
     if not flags & REACHES_ALL:
         return Reach.BROKEN_LINK if flags & REACHES_SOME else None
-    return Reach.BAD_LINK if flags & AVOIDS_SOME else Reach.GOOD
+    if flags & AVOIDS_SOME:
+        return Reach.CRASHED_PEER if flags & AVOIDS_ONLY_CRASHED else Reach.BAD_LINK
+    return Reach.GOOD
 
 
 class LeaderTransfer:
@@ -102,7 +106,7 @@ class LeaderTransfer:
                     ):
                         since = now
                     self._wanted[group_id] = group.log.term, choice, since
-                elif earlier.avoids_link and self._links.unreliable():
+                elif earlier.avoids_link and self._links.badly_linked():
                     # Each outage of a flapping link may be too short for a transfer, so the outages add up.
                     self._wanted[group_id] = term, earlier, since + seconds
 
@@ -114,7 +118,7 @@ class LeaderTransfer:
         """Gather the facts about a group, and return its wanted leader."""
         topology, links, reachable = self._topology, self._links, self._links.reachable()
         nodes = topology.raft_owners[group_id]
-        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.unreliable())
+        bad_voters = mask_of(topology.raft_voters[group_id]) & (~reachable | links.badly_linked())
         is_first = nodes[0] == topology.earlier_raft_owners[group_id][0] == self._me
         if is_first and not (bad_voters or topology.leader_dc):
             # This is the usual case, which needs no further facts.

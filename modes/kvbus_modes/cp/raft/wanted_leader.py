@@ -14,13 +14,15 @@ class Reach(IntEnum):
     """How well a member reaches the other members. A lower value is better.
 
     Attributes:
-        BAD_LINK: A connected member is slow or on probation.
+        CRASHED_PEER: A connected member is on probation after a crash, which says nothing about the link.
+        BAD_LINK: A connected member is slow, or on probation for another reason.
         BROKEN_LINK: A member is unreachable.
     """
 
     GOOD = 0
-    BAD_LINK = 1
-    BROKEN_LINK = 2
+    CRASHED_PEER = 1
+    BAD_LINK = 2
+    BROKEN_LINK = 3
 
 
 class Owner(NamedTuple):
@@ -58,7 +60,7 @@ def wanted_leader(me: NodeIndex, reach: Reach, owners: Sequence[Owner], *, has_b
         better = [each for each in owners if each.reach is not None and each.reach < reach and each.rank <= worst_rank]
         if better:
             return Choice(min(better, key=lambda each: (each.rank, not each.is_in_leader_dc)).node, avoids_link=True)
-    if reach is Reach.GOOD and any(each.reach is Reach.BAD_LINK for each in owners):
+    if reach is Reach.GOOD and any(each.reach in (Reach.CRASHED_PEER, Reach.BAD_LINK) for each in owners):
         # Another owner knows of a bad member, which this node may have missed because it has restarted.
         return Choice(me)
     eligible = [each for each in owners if each.reach is not Reach.BROKEN_LINK or reach is Reach.BROKEN_LINK]

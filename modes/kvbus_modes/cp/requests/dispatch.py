@@ -447,7 +447,7 @@ class Dispatcher:
             and request.may_forward
             and self._links.reachable() >> leader & 1
         ):
-            if request.is_from_peer and self._links.unreliable() >> leader & 1:
+            if request.is_from_peer and self._links.badly_linked() >> leader & 1:
                 # The sender has chosen this node to avoid a bad link. It tries another member after this response.
                 del self.in_flight[request.request_id]
                 request.on_response(NotLeader(leader, is_leaderless=True), 0, now, out)
