@@ -127,8 +127,7 @@ class HangDetector:
         # A lag is measured against the other peers, so their round trips must be current too.
         is_any_lagging = any(map(self._round_trips.lags, self._peers))
         for peer, state in self._peers.items():
-            # A node that was paused cannot measure how late its peers are.
-            is_unanswered = not paused_seconds and self._judge_speed(peer, state, previous, now)
+            is_unanswered = self._judge_speed(peer, state, previous, paused_seconds, now)
             if peer not in links.delays or self._topology.members[peer].dc == links.dc:
                 self.failing |= (now < state.slow_until) << peer
                 self.late |= is_unanswered << peer
@@ -146,13 +145,17 @@ class HangDetector:
         links.narrow = mask_of([peer for peer, state in self._peers.items() if now < state.narrow_until])
         return timed_out
 
-    def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, now: float) -> bool:
-        """Record whether ``peer`` is slow or narrow. Return whether it has ignored a probe since ``previous``."""
-        links = self._links
+    def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, paused_seconds: float, now: float) -> bool:
+        """Record whether ``peer`` is slow or narrow. Return whether it has ignored a probe since ``previous``.
+
+        This node has been paused for ``paused_seconds`` since then. A response may have waited for that long, so a
+        probe must be older by that time, and the latest round trips say nothing.
+        """
+        links, sent_by = self._links, previous - paused_seconds
         # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
-        is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= previous
-        is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= previous
-        is_late = is_unanswered or self._round_trips.lags(peer)
+        is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= sent_by
+        is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= sent_by
+        is_late = is_unanswered or (not paused_seconds and self._round_trips.lags(peer))
         state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
         state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
         keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= UNANSWERED_PROBES

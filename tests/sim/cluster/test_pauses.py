@@ -74,6 +74,18 @@ def test_node_that_is_stopped_again_and_again_blames_no_peer(mode):
         assert world.processes["n1"].node.links.slow_peers() == 0
 
 
+def test_nodes_that_are_blocked_again_and_again_still_notice_a_slow_peer():
+    world = cluster("cp")
+    for step in range(40):
+        for name in ("n2", "n3"):
+            world.timeline.at(at := world.timeline.now + 0.5 * step, partial(world.hang, name))
+            world.timeline.at(at + 0.4, partial(world.resume, name))
+    world.network.rule([(0, 1), (0, 2), (1, 0), (2, 0)], BadLine(delay=0.7))
+    world.timeline.run(15)
+    assert [world.processes[name].node.links.slow_peers() for name in ("n2", "n3")] == [1, 1]
+    assert led_by(world, "n1") == 0
+
+
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 @pytest.mark.parametrize("timeout_ms", [1000, 5000])
 @pytest.mark.parametrize("stop", [World.pause, World.hang])
