@@ -21,18 +21,25 @@ def uses_factory(hooks: Hooks, value: object, stored: bytes) -> bool:
 def repeat_defaults(hooks: Hooks, first: T, later: T, stored: bytes) -> T:
     """Return a new decode of ``stored`` with the defaults of ``first``, or ``later`` if that has them already.
 
-    The defaults are added to the JSON, so that validators and hooks derive their fields from them.
+    The defaults are added to the JSON, so that validators and hooks derive their fields from them. If that changes a
+    default, as it masks a secret, the result is ``later`` too.
     """
-    written, has_added = json.loads(stored), False
+    if is_equal(first, later):
+        return later
+    written, added = json.loads(stored), set[tuple[int, str]]()
     dumped = {id(each.record): each.written for each in hooks.walk(first, json.loads(hooks.json.dump(first)))}
     for old, new in [*zip(hooks.walk(first, written), hooks.walk(later, written), strict=True)]:
         for name in _filled_fields(old.record, old.written):
             if name in dumped[id(old.record)] and not is_equal(getattr(old.record, name), getattr(new.record, name)):
-                old.written[name], has_added = dumped[id(old.record)][name], True
-    if not has_added:
+                old.written[name] = dumped[id(old.record)][name]
+                added.add((id(old.record), name))
+    if not added:
         return later
     repeated, written = hooks.json.load(json.dumps(written).encode()), json.loads(stored)
     for old, new in zip(hooks.walk(first, written), hooks.walk(repeated, written), strict=True):
+        names = [name for record, name in added if record == id(old.record)]
+        if not all(is_equal(getattr(old.record, name), getattr(new.record, name)) for name in names):
+            return later
         if hasattr(old.record, "model_fields_set"):
             cast("Any", new.record).model_fields_set.intersection_update(cast("Any", old.record).model_fields_set)
     return cast("T", repeated)

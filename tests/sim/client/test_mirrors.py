@@ -5,11 +5,11 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import Lock
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, PrivateAttr
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
 
 from kvbus import ClientError
 from kvbus.client.collection.mirror import MirrorState
@@ -203,6 +203,19 @@ async def test_reads_are_equal_although_a_default_factory_fills_a_missing_field(
             before = flags.copy()
             flags["search"].percents.append(20)
             assert (flags.copy(), flags["search"].percents) == (before, [10])
+
+
+@pytest.mark.parametrize(("kind", "factory"), [(SecretStr, lambda: SecretStr(uuid4().hex)), (Any, uuid4)])
+async def test_a_read_keeps_a_default_that_json_would_change(kvbus_cluster, kind, factory):
+    made = []
+
+    class Account(BaseModel):
+        token: kind = Field(default_factory=lambda: made.append(factory()) or made[-1])
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("account/ada", "{}")
+        async with client.collection("account/", Account).mirror() as accounts:
+            assert accounts["ada"].token in made
 
 
 async def test_reads_stay_equal_if_a_default_factory_changes_its_value_only_later(kvbus_cluster):
