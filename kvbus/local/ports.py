@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from kvbus.errors import ConfigError
@@ -15,6 +16,7 @@ _OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FIRST_PORT = 17_400
 _BLOCK_PORTS = 100
 _BLOCKS = 100
+_KEPT_OFFSET = _BLOCK_PORTS - 2
 
 
 def check_ports(nodes: Sequence[LocalNode]) -> None:
@@ -56,12 +58,13 @@ class PortBlock:
 
     The block stays reserved until it is closed or its process exits. Ports are reserved in ranges of 100. This
     object binds the last port of each range, which signals to other instances that the whole range is reserved.
+    It also skips the ranges that :func:`keep_block` keeps, except the preferred one if that ``is_kept_for_me``.
 
     Raises:
         OSError: No block is free.
     """
 
-    def __init__(self, nodes: int, preferred: int | None = None) -> None:
+    def __init__(self, nodes: int, preferred: int | None = None, *, is_kept_for_me: bool = False) -> None:
         blocks = -(-(nodes * PORTS_PER_NODE + 1) // _BLOCK_PORTS)
         bases = [_FIRST_PORT + number * _BLOCK_PORTS for number in range(_BLOCKS)]
         if preferred is not None and preferred + blocks * _BLOCK_PORTS <= 65_536:
@@ -69,7 +72,8 @@ class PortBlock:
         for base in bases:
             self.base = base
             self._claims: list[socket.socket] = []
-            if self._claim(blocks) and self._is_free(nodes):
+            is_mine = is_kept_for_me and base == preferred
+            if self._claim(blocks) and self._is_free(nodes) and (is_mine or not self._is_kept(blocks)):
                 return
             self.close()
         raise OSError(f"no {nodes * PORTS_PER_NODE} free ports above {_FIRST_PORT}")
@@ -92,10 +96,27 @@ class PortBlock:
     def _is_free(self, nodes: int) -> bool:
         return all(_can_be_bound(self.base + offset) for offset in range(nodes * PORTS_PER_NODE))
 
+    def _is_kept(self, blocks: int) -> bool:
+        ports = (self.base + number * _BLOCK_PORTS + _KEPT_OFFSET for number in range(blocks))
+        return not all(_can_be_bound(port, may_share=False) for port in ports)
 
-def _can_be_bound(port: int) -> bool:
+
+def keep_block(base: int) -> socket.socket:
+    """Keep other stores and temporary clusters out of the block at ``base``, until the returned socket is closed.
+
+    The ports of a node that has crashed are free until it restarts, but its clients still connect to them.
+    """
+    marker = socket.socket()
+    # The store's previous keeper may not have exited yet. Only Linux lets both bind the port.
+    marker.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with suppress(OSError):
+        marker.bind((HOST, base + _KEPT_OFFSET))
+    return marker
+
+
+def _can_be_bound(port: int, *, may_share: bool = True) -> bool:
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, may_share)
         try:
             probe.bind((HOST, port))
         except OSError:

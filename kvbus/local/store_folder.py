@@ -64,10 +64,11 @@ class StoreFolder:
                 self._folder = self._open(".", os.O_RDONLY, folder_lock)
                 if not (is_running := self._is_serving(folder_lock)):
                     self._check_start(folder_lock)
+                has_users = is_held(USERS_FILE, folder_lock)
                 flock(self._open(USERS_FILE, os.O_RDONLY | os.O_CREAT, folder_lock), LOCK_SH)
                 inherit_owners(path)
                 if not is_running:
-                    self._start(folder_lock, new_keyspaces)
+                    self._start(folder_lock, new_keyspaces, has_users=has_users)
                 self.nodes, key = self._cluster.nodes(), self._cluster.client_key(os.environ)
                 self.key = os.path.normpath(key) if key else ""
         except BaseException as error:
@@ -92,7 +93,7 @@ class StoreFolder:
             with self._cluster.locked() as folder_lock:
                 if (node := self._sole_node()) and node.pid is not None and not self._is_serving(folder_lock):
                     self._check_start(folder_lock)
-                    self._start(folder_lock, {})
+                    self._start(folder_lock, {}, has_users=True)
                     node = self._sole_node()
         self.nodes = [node] if node else self.nodes
 
@@ -178,10 +179,12 @@ class StoreFolder:
                 )
             sleep(_POLL_SECONDS)
 
-    def _start(self, folder_lock: int, new_keyspaces: Mapping[str, Mapping[str, object]]) -> None:
+    def _start(self, folder_lock: int, new_keyspaces: Mapping[str, Mapping[str, object]], *, has_users: bool) -> None:
+        """Start the keeper and its node. If the store ``has_users`` already, an earlier keeper may keep its ports."""
         former = self._cluster.nodes()[0] if self._cluster.exists() else None
+        preferred = None if former is None else former.port()
         # The block stays reserved until the node listens, so stores that start together get different ports.
-        with closing(PortBlock(1, preferred=None if former is None else former.port())) as ports:
+        with closing(PortBlock(1, preferred, is_kept_for_me=has_users)) as ports:
             node = planned_node(self._path, 0, ports.base)
             if former is None:
                 self._create(node, new_keyspaces)

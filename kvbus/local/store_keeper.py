@@ -111,29 +111,35 @@ class _Keeper:
 
     def run(self, folder_lock: int) -> None:
         """Return when the node has stopped, or needs no keeper any more."""
-        pause_seconds = RESTART_SECONDS
+        from kvbus.local.ports import keep_block
+
         try:
-            while True:
-                started_at = monotonic()
-                self._record(self._node.pid)
-                os.close(folder_lock)
-                if self._wait_until_unused(lambda: self._node.poll() is not None):
-                    self._stop()
-                    return
-                flock(self._node_folder, LOCK_UN)
-                if monotonic() > started_at + _MAX_RESTART_SECONDS:
-                    pause_seconds = RESTART_SECONDS
-                self._pause(pause_seconds)
-                pause_seconds = min(2 * pause_seconds, _MAX_RESTART_SECONDS)
-                flock(folder_lock := os.open(".", os.O_RDONLY, dir_fd=self._folder), LOCK_EX)
-                # Otherwise a command has stopped the node, or another process has started it.
-                has_crashed = self._node.pid in self._listed_pids() and not self._is_terminated
-                if not (has_crashed and is_held(USERS_FILE, folder_lock)):
-                    return
-                self._node = self._spawn()
+            with keep_block(self._cluster.nodes()[0].port()):
+                self._keep_running(folder_lock)
         except BaseException:
             self._node.kill()
             raise
+
+    def _keep_running(self, folder_lock: int) -> None:
+        pause_seconds = RESTART_SECONDS
+        while True:
+            started_at = monotonic()
+            self._record(self._node.pid)
+            os.close(folder_lock)
+            if self._wait_until_unused(lambda: self._node.poll() is not None):
+                self._stop()
+                return
+            flock(self._node_folder, LOCK_UN)
+            if monotonic() > started_at + _MAX_RESTART_SECONDS:
+                pause_seconds = RESTART_SECONDS
+            self._pause(pause_seconds)
+            pause_seconds = min(2 * pause_seconds, _MAX_RESTART_SECONDS)
+            flock(folder_lock := os.open(".", os.O_RDONLY, dir_fd=self._folder), LOCK_EX)
+            # Otherwise a command has stopped the node, or another process has started it.
+            has_crashed = self._node.pid in self._listed_pids() and not self._is_terminated
+            if not (has_crashed and is_held(USERS_FILE, folder_lock)):
+                return
+            self._node = self._spawn()
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         flock(self._node_folder, LOCK_SH)

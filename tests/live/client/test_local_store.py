@@ -192,6 +192,16 @@ def test_node_is_restarted_after_a_crash_but_not_after_a_command(folder):
         assert not poll(lambda: node_of(folder).pid, seconds=3, pause_seconds=0.1)
 
 
+def test_store_does_not_take_the_ports_of_another_one_whose_node_is_restarting(folder):
+    with LocalStore(folder) as store, store.client(deadline_ms=60_000, retry_writes=True) as client:
+        # The copy prefers the same ports.
+        copy = shutil.copytree(folder, folder.with_name("copy"))
+        node_of(folder).kill()
+        with LocalStore(copy) as other:
+            assert other.url != store.url
+            assert client.incr("count") == 1
+
+
 def test_node_that_cannot_restart_gives_the_reason_and_returns_when_it_can(folder):
     with LocalStore(folder) as store, store.client(deadline_ms=60_000, retry_writes=True) as client:
         config = Path(node_of(folder).config)
