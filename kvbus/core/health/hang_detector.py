@@ -148,14 +148,14 @@ class HangDetector:
     def _judge_speed(self, peer: NodeIndex, state: _Peer, previous: float, paused_seconds: float, now: float) -> bool:
         """Record whether ``peer`` is slow or narrow. Return whether it has ignored a probe since ``previous``.
 
-        This node has been paused for ``paused_seconds`` since then. A response may have waited for that long, so a
-        probe must be older by that time, and the latest round trips say nothing.
+        This node has been paused for ``paused_seconds`` since then. A response may have waited for that long, so that
+        time counts neither towards the age of a probe nor towards the latest round trip.
         """
         links, sent_by = self._links, previous - paused_seconds
         # The clock's own queries replace the time of an unanswered probe, so the lack of any frame counts too.
         is_ignored = state.waited_seconds is not None and links.heard_at(peer) <= sent_by
         is_unanswered = is_ignored or self._unanswered.get(peer, inf) <= sent_by
-        is_late = is_unanswered or (not paused_seconds and self._round_trips.lags(peer))
+        is_late = is_unanswered or self._round_trips.lags(peer, self._round_trips.latest(peer) - paused_seconds)
         state.late_checks = (state.late_checks << 1 | is_late) % (1 << RECENT_CHECKS)
         state.unanswered_checks = (state.unanswered_checks << 1 | is_unanswered) % (1 << RECENT_CHECKS)
         keeps_missing = is_unanswered and state.unanswered_checks.bit_count() >= UNANSWERED_PROBES

@@ -32,13 +32,17 @@ class RoundTrips(Generic[_Node]):
         self._latest.pop(node, None)
         self._shortest.pop(node, None)
 
+    def latest(self, node: _Node) -> float:
+        """Return the latest round trip to ``node``, or 0 if there is none."""
+        return self._latest.get(node, 0.0)
+
     def lags(self, node: _Node, seconds: float | None = None) -> bool:
         """Return whether a round trip of ``seconds``, by default the latest one, is far too long for ``node``.
 
         The distance of a data centre is the shortest round trip to any of its nodes. A node without neighbours is
         allowed the delay that all other nodes share.
         """
-        if (seconds := self._latest.get(node, 0.0) if seconds is None else seconds) < LAG_SECONDS:
+        if (seconds := self.latest(node) if seconds is None else seconds) < LAG_SECONDS:
             return False
         dc = self._dc_of(node)
         distance = min((each for other, each in self._shortest.items() if self._dc_of(other) == dc), default=inf)
