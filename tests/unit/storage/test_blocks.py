@@ -239,6 +239,12 @@ def test_large_records_that_fit_are_all_cached_at_their_second_read() -> None:
     assert [sum(reader.ask(number, 10_000) for number in range(19)) for _ in range(3)] == [0, 0, 19]
 
 
+def test_large_records_that_are_read_in_a_longer_cycle_fill_the_cache() -> None:
+    reader = Reader(200_000)
+    hits = [sum(reader.ask(number, 10_000) for number in range(60)) for _ in range(4)]
+    assert min(hits[2:]) >= 15
+
+
 def test_full_cache_admits_a_large_record_at_its_second_read() -> None:
     reader = Reader(200_000)
     for number in range(1000):
