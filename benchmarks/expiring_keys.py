@@ -2,7 +2,7 @@
 
 A cluster accepts more such keys than it can remove, so the rate of its writes alone would mislead. A rate is
 *sustainable* if no write fails and the lag of the removal does not grow for ten minutes. Nothing else runs on the
-cluster. Its grace period and its memory budget are small, so that keys expire in tables within the first minute.
+cluster. Its grace period and its memory budget are small, so that keys expire in tables. A run takes 13 minutes.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ from benchmarks.harness.measurement import VALUE_BYTES
 from kvbus import AsyncClient, ClientError
 from kvbus.local.temporary import TemporaryCluster
 
-_TTL_SECONDS, _GRACE_SECONDS = 10, 4
+_TTL_SECONDS, _GRACE_SECONDS = 150, 4
+"""With a short TTL, the records of a block expire together, so their removal would be unusually cheap."""
 _SETTINGS = {"KVBUS_REPAIR__TOMBSTONE_GRACE_S": str(_GRACE_SECONDS), "KVBUS_STORAGE__MEMORY_BUDGET": "32MiB"}
 _BATCH_CLIENTS, _BATCH_KEYS, _SINGLE_CLIENTS = 8, 100, 32
 """Each client has one request in flight, so it cannot combine single requests into batches."""
-_SECONDS_PER_LINE = 30
+_RUN_SECONDS, _SECONDS_PER_LINE = 600, 30
 _MIN_STORED = 0.99
 _MAX_LAG_GROWTH_SECONDS = 5.0
 """The AP lag rises and falls by about this much with each collection."""
@@ -57,7 +58,6 @@ def main(
     rate: Annotated[int, typer.Option(min=1, help="New keys per second.")],
     mode: Annotated[Mode, typer.Option(help="The mode of the keyspace.")] = Mode.AP,
     single: Annotated[bool, typer.Option("--single", help=f"Put one key per request, not {_BATCH_KEYS}.")] = False,
-    minutes: Annotated[float, typer.Option(min=0.1, help="The duration after the first keys are removable.")] = 10,
 ) -> None:
     """Write new keys with a TTL to three nodes. Exit with 1 if the rate is not sustainable."""
     os.environ.update(_SETTINGS)
@@ -65,7 +65,7 @@ def main(
     load = _Load(rate, *((_SINGLE_CLIENTS, 1) if single else (_BATCH_CLIENTS, _BATCH_KEYS)))
     with TemporaryCluster(3, {"default": {"mode": mode.value}}) as cluster:
         addresses = [node.client for node in cluster.nodes.values()]
-        samples = event_loop.run(_measure(addresses, mode, load, round(minutes * 60)))
+        samples = event_loop.run(_measure(addresses, mode, load))
     outcomes = list(checks(samples, rate, load.failures))
     for check in outcomes:
         print(f"{'ok    ' if check.passed else 'FAILED'} {check.text}")
@@ -112,8 +112,8 @@ class _Load:
             self.failures.update(errors)
 
 
-async def _measure(addresses: list[str], mode: Mode, load: _Load, seconds: int) -> list[Sample]:
-    """Run ``load``, and sample each of the ``seconds`` that follow the end of the first key's TTL and grace period."""
+async def _measure(addresses: list[str], mode: Mode, load: _Load) -> list[Sample]:
+    """Run ``load``, and sample it every second from the end of the first key's TTL and grace period."""
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(AsyncClient(each, routing="direct")) for each in addresses]
         clients = [await stack.enter_async_context(AsyncClient(addresses)) for _ in range(load.clients)]
@@ -123,7 +123,7 @@ async def _measure(addresses: list[str], mode: Mode, load: _Load, seconds: int) 
         began, samples = monotonic(), list[Sample]()
         for number, client in enumerate(clients):
             stack.callback(tasks.create_task(load.write(client, number, began)).cancel)
-        for second in range(seconds + 1):
+        for second in range(_RUN_SECONDS + 1):
             await asyncio.sleep(began + _TTL_SECONDS + _GRACE_SECONDS + second - monotonic())
             stats = [cast("dict[str, int]", await node.stats()) for node in nodes]
             lag_seconds = max(each[f"{mode}_collection_lag_seconds"] for each in stats)
