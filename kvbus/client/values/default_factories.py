@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 from dataclasses import MISSING
 from typing import Any, TypeVar, cast
 
@@ -37,9 +38,12 @@ def repeat_defaults(hooks: Hooks, first: T, later: T, stored: bytes) -> T:
         return later
     repeated, written = hooks.json.load(json.dumps(written).encode()), json.loads(stored)
     for old, new in zip(hooks.walk(first, written), hooks.walk(repeated, written), strict=True):
-        names = [name for record, name in added if record == id(old.record)]
-        if not all(is_equal(getattr(old.record, name), getattr(new.record, name)) for name in names):
-            return later
+        for name in [name for record, name in added if record == id(old.record)]:
+            # A copy also has what JSON loses and ``==`` overlooks, such as a time zone.
+            copy = deepcopy(default := getattr(old.record, name))
+            if not (is_equal(default, getattr(new.record, name)) and is_equal(default, copy)):
+                return later
+            object.__setattr__(new.record, name, copy)
         if hasattr(old.record, "model_fields_set"):
             cast("Any", new.record).model_fields_set.intersection_update(cast("Any", old.record).model_fields_set)
     return cast("T", repeated)

@@ -4,9 +4,11 @@ import asyncio
 import random
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from threading import Lock
 from typing import Annotated, Any
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
@@ -216,6 +218,19 @@ async def test_a_read_keeps_a_default_that_json_would_change(kvbus_cluster, kind
         await client.put("account/ada", "{}")
         async with client.collection("account/", Account).mirror() as accounts:
             assert accounts["ada"].token in made
+
+
+async def test_a_read_keeps_the_time_zone_of_a_default(kvbus_cluster):
+    zone, days = ZoneInfo("Europe/Berlin"), iter(range(1, 29))
+
+    class Meeting(BaseModel):
+        at: datetime = Field(default_factory=lambda: datetime(2027, 1, next(days), tzinfo=zone))
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        await client.put("meeting/weekly", "{}")
+        async with client.collection("meeting/", Meeting).mirror() as meetings:
+            assert meetings["weekly"] == meetings["weekly"]
+            assert meetings["weekly"].at.tzinfo is zone
 
 
 async def test_reads_stay_equal_if_a_default_factory_changes_its_value_only_later(kvbus_cluster):
