@@ -31,8 +31,8 @@ class OutputPlan:
     ``table_bytes`` of keys and records, or many tombstones.
 
     ``lsn`` is the log sequence number of the newest batch that the tables may contain. The file is fsynced after about
-    every ``sync_bytes``. ``give_way`` is called between blocks or short series of them, to let other processes use the
-    CPU. ``times`` has the functions for the time index, by keyspace number.
+    every ``sync_bytes``. ``give_way`` is called between blocks, to let other processes use the CPU. ``times`` has
+    the functions for the time index, by keyspace number.
     """
 
     first_number: int

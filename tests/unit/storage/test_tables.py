@@ -217,7 +217,7 @@ def test_bulk_writes_give_the_same_bytes_and_fsyncs(how: Compression, seed: int)
     with patch.object(writer, "plain_trailer", wraps=plain_trailer) as bulk_trailer:
         in_bulk = write()
     assert bulk_trailer.call_count > 50
-    with patch.object(writer, "_BULK_BYTES", 0):
+    with patch.object(writer.TableWriter, "_end_of_bulk", return_value=0):
         assert write() == in_bulk
 
 
