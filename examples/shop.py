@@ -47,7 +47,10 @@ def create_shop(client: Client) -> Starlette:
             return balance - total
 
         balance = accounts.modify(user, charge)
-        carts.modify(user, lambda old: (old or set()) - bought)
+        try:
+            carts.modify(user, lambda old: (old or set()) - bought)
+        except ClientError:
+            return PlainTextResponse(f"paid {total}, balance {balance}, but the cart may not be empty\n")
         return PlainTextResponse(f"paid {total}, balance {balance}\n")
 
     def report(request: Request, error: Exception) -> PlainTextResponse:
