@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
-from dataclasses import dataclass
+from contextlib import suppress
 from logging import getLogger
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key
@@ -20,15 +20,6 @@ _IMMUTABLE = frozenset({str, int, float, bool})
 _log = getLogger("kvbus.client")
 
 
-@dataclass(slots=True)
-class _Held(Generic[T]):
-    """A value with its stored siblings, from which every reader gets a new object."""
-
-    value: T
-    stored: Sequence[bytes]
-    uses_factory: bool | None = None
-
-
 class MirrorState(Mapping[Key, T]):
     """A read-only mapping that receives the changes of a watch. Other threads may read it meanwhile."""
 
@@ -37,7 +28,8 @@ class MirrorState(Mapping[Key, T]):
 
     def __init__(self, decode: ChangeDecoder[T]) -> None:
         self._decode = decode
-        self._values: dict[Key, _Held[T]] = {}
+        # Each value is kept with its stored siblings, from which every reader gets a new object.
+        self._values: dict[Key, tuple[T, Sequence[bytes]]] = {}
         # The time up to which the watch has received all changes, and the time up to which they have been applied.
         self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
@@ -56,10 +48,10 @@ class MirrorState(Mapping[Key, T]):
 
     def copy(self) -> dict[Key, T]:
         """Return the current state as a ``dict``, which later changes do not affect."""
-        return {key: self._new_value(key, held) for key, held in self._current().copy().items()}
+        return {key: self._new_value(key, *held) for key, held in self._current().copy().items()}
 
     def __getitem__(self, key: Key) -> T:
-        return self._new_value(key, self._current()[key])
+        return self._new_value(key, *self._current()[key])
 
     def __contains__(self, key: object) -> bool:
         return key in self._current()
@@ -80,23 +72,17 @@ class MirrorState(Mapping[Key, T]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({ {key: held.value for key, held in self._values.copy().items()}!r})"
+        return f"{type(self).__name__}({ {key: value for key, (value, _) in self._values.copy().items()}!r})"
 
-    def _new_value(self, key: Key, held: _Held[T]) -> T:
+    def _new_value(self, key: Key, value: T, stored: Sequence[bytes]) -> T:
         """Return an object that the caller may change without affecting other readers."""
-        if type(value := held.value) in _IMMUTABLE:
-            return value
-        try:
-            decoded = cast("T", self._decode.view.decode(key, held.stored))
-        except InvalidValue:
+        if type(value) not in _IMMUTABLE:
             # A validator that reads the time may refuse a value that it has accepted before.
-            return value
-        codec = self._decode.view.codec
-        if held.uses_factory is None:
-            held.uses_factory = len(held.stored) == 1 and codec.uses_factory(value, held.stored[0])
-        return codec.repeat_defaults(value, decoded, held.stored[0]) if held.uses_factory else decoded
+            with suppress(InvalidValue):
+                return cast("T", self._decode.view.decode(key, stored))
+        return value
 
-    def _current(self) -> dict[Key, _Held[T]]:
+    def _current(self) -> dict[Key, tuple[T, Sequence[bytes]]]:
         """Return the values, unless nothing keeps them current any more."""
         if self._process != os.getpid():
             raise RuntimeError("a mirror can be read only inside its with block, and in the process that entered it")
@@ -130,7 +116,7 @@ class MirrorState(Mapping[Key, T]):
             if change.value is None:
                 self._values.pop(change.key, None)
             else:
-                self._values[change.key] = _Held(change.value, stored.values)
+                self._values[change.key] = change.value, stored.values
         self._note_applied()
         return stored.key is None
 

@@ -41,20 +41,20 @@ class Hooks:
     """Compares the values of one type with the values that its hooks leave."""
 
     def __init__(self, codec: PydanticJson) -> None:
-        self.json = codec
+        self._json = codec
 
     def report_put(self, value: object, loaded: object, changes: list[Difference], previous: Sequence[bytes]) -> None:
         """Report the ``changes`` that hooks have made, except in fields that are still as in ``previous``."""
-        fields = [each.field for each in changes if each.field and self.json.schema.has_hook]
+        fields = [each.field for each in changes if each.field and self._json.schema.has_hook]
         if not (names := {(type(record), name) for record, name in fields} - _reported):
             return
         # The other changes are those of validators. A validator that fails without the hook prevents the report.
         try:
-            by_hooks = self.json.comparison.differences(self.json.round_trip_without_hooks(value), loaded)
+            by_hooks = self._json.comparison.differences(self._json.round_trip_without_hooks(value), loaded)
         except Exception:
             return
         names &= {(type(each.field[0]), each.field[1]) for each in by_hooks if each.field}
-        shown = (each.record for old in previous if names for each in self.walk(self.json.load(old), json.loads(old)))
+        shown = (each.record for old in previous if names for each in self._walk(self._json.load(old), json.loads(old)))
         untouched = {_state(record, name) for record in shown for kind, name in names if kind is type(record)}
         for record, name in fields:
             if (type(record), name) in names and _state(record, name) not in untouched:
@@ -62,28 +62,28 @@ class Hooks:
 
     def check_read(self, value: object, stored: bytes, hidden: list[Hidden] | None, *, reports: bool) -> None:
         """Report the stored fields that hooks have replaced, and add to ``hidden`` those that ``modify`` must keep."""
-        unreported = reports and self.json.schema.hooked_fields - _reported
-        if not (unreported or (hidden is not None and self.json.schema.hooked_fields)):
+        unreported = reports and self._json.schema.hooked_fields - _reported
+        if not (unreported or (hidden is not None and self._json.schema.hooked_fields)):
             return
         with suppress(Exception):
-            if self.json.dump(value) == stored:
+            if self._json.dump(value) == stored:
                 return
-        replaced = [(each, [*self._replaced_fields(each)]) for each in self.walk(value, json.loads(stored))]
+        replaced = [(each, [*self._replaced_fields(each)]) for each in self._walk(value, json.loads(stored))]
         for instance, names in replaced if reports else ():
             for name in names:
                 _report(type(instance.record), name)
         if hidden is not None and any(names for _, names in replaced):
-            spares = self.walk(self.json.load(stored), json.loads(stored))
+            spares = self._walk(self._json.load(stored), json.loads(stored))
             for (instance, names), spare in zip(replaced, spares, strict=False):
                 shown = {name: _field(spare.record, name) for name in names if None not in instance.path}
-                in_place = fields_filled_in_place(self.json.schema, spare.record, spare.written) if shown else ()
+                in_place = fields_filled_in_place(self._json.schema, spare.record, spare.written) if shown else ()
                 fields = {name: (shown[name], spare.written[name]) for name in shown if name in in_place}
                 hidden.append(Hidden(instance.path, instance.record, fields))
 
     def keep_hidden(self, value: object, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return the JSON ``stored`` of a modified value, with each hidden field that is still as it was shown."""
         written, kept = json.loads(stored), list[tuple[Instance, str, object, object]]()
-        instances = [*self.walk(value, written)]
+        instances = [*self._walk(value, written)]
         by_id = {id(each.record): each for each in hidden}
         surviving = {id(each.record) for each in instances if None not in each.path}
         # A record that has moved takes its fields along, so its successor at the old path is a new one.
@@ -98,17 +98,17 @@ class Hooks:
         if not kept:
             return stored
         # The next read shows another value if the function has changed an input of a derived field.
-        read = {each.path: each.record for each in self.walk(self.json.load(_dump(written)), written)}
+        read = {each.path: each.record for each in self._walk(self._json.load(_dump(written)), written)}
         for new, name, shown, own_json in kept:
             if not self._are_same(shown, _field(read.get(new.path), name)):
                 new.written[name] = own_json
         return _dump(written)
 
     def _are_same(self, one: object, other: object) -> bool:
-        return not (self.json.comparison.differences(one, other) or self.json.comparison.differences(other, one))
+        return not (self._json.comparison.differences(one, other) or self._json.comparison.differences(other, one))
 
     def _replaced_fields(self, instance: Instance) -> Iterator[str]:
-        schema, (_, record, written) = self.json.schema, instance
+        schema, (_, record, written) = self._json.schema, instance
         for name, field in schema.records[record.__class__].fields.items():
             is_hooked = (record.__class__, name) in schema.hooked_fields
             if is_hooked and name in written and not is_equal(_field(record, name), written[name]):
@@ -119,17 +119,17 @@ class Hooks:
                     if not self._are_same(stored, getattr(record, name)):
                         yield name
 
-    def walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
+    def _walk(self, value: Any, written: object, path: tuple[object, ...] = ()) -> Iterator[Instance]:
         while getattr(value, "__pydantic_root_model__", False):
             value = value.root
         parts = items_of(value, written)
-        if isinstance(written, dict) and (record := self.json.schema.record_of(value.__class__)):
+        if isinstance(written, dict) and (record := self._json.schema.record_of(value.__class__)):
             fields = cast("dict[str, object]", written)
             yield Instance(path, value, fields)
             parts = ((name, _field(value, name), fields.get(name)) for name in record.fields)
         for step, part, part_written in parts:
             if isinstance(part_written, list | dict):
-                yield from self.walk(part, cast("object", part_written), (*path, step))
+                yield from self._walk(part, cast("object", part_written), (*path, step))
 
 
 def _dump(written: object) -> bytes:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from math import isfinite
 from typing import Any, Generic, TypeVar, cast
 
 from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.failures import InvalidValue
 from kvbus.client.values.comparison import Cause, Comparison, Difference
-from kvbus.client.values.default_factories import repeat_defaults, uses_factory
 from kvbus.client.values.hooks import Hidden, Hooks
 from kvbus.client.values.pydantic_json import PydanticJson
 from kvbus.client.values.schema import Schema
@@ -116,18 +114,6 @@ class JsonCodec(Generic[T]):
         if self._hooks:
             self._hooks.check_read(value, stored, hidden, reports=self._exact)
         return value
-
-    def uses_factory(self, value: T, stored: bytes) -> bool:
-        """Return whether a default factory has filled a field of ``value``, which was decoded from ``stored``."""
-        with suppress(Exception):
-            return self._hooks is not None and uses_factory(self._hooks, value, stored)
-        return False
-
-    def repeat_defaults(self, first: T, later: T, stored: bytes) -> T:
-        """Return ``later`` with the defaults of ``first``, unless they cannot be stored. Both come from ``stored``."""
-        with suppress(Exception):
-            return repeat_defaults(self._hooks, first, later, stored) if self._hooks else later
-        return later
 
     def keep_hidden(self, value: T, stored: bytes, hidden: list[Hidden]) -> bytes:
         """Return ``stored``, the JSON of a modified value, with the fields that :meth:`decode` has hidden."""

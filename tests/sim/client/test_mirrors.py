@@ -3,15 +3,12 @@
 import asyncio
 import random
 from contextlib import suppress
-from dataclasses import dataclass, field
-from datetime import datetime
 from threading import Lock
-from typing import Annotated, Any
+from typing import Annotated
 from uuid import UUID, uuid4
-from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, SecretStr
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, model_validator
 
 from kvbus import ClientError
 from kvbus.client.collection.mirror import MirrorState
@@ -198,54 +195,6 @@ async def test_a_read_derives_a_field_from_the_current_time(kvbus_cluster, exclu
             assert offers["tea"].seen == 2
 
 
-async def test_reads_are_equal_although_a_default_factory_fills_a_missing_field(kvbus_cluster):
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("flag/search", '{"percents":[10]}')
-        async with client.collection("flag/", Rollout).mirror() as flags:
-            before = flags.copy()
-            flags["search"].percents.append(20)
-            assert (flags.copy(), flags["search"].percents) == (before, [10])
-
-
-@pytest.mark.parametrize(("kind", "factory"), [(SecretStr, lambda: SecretStr(uuid4().hex)), (Any, uuid4)])
-async def test_a_read_keeps_a_default_that_json_would_change(kvbus_cluster, kind, factory):
-    made = []
-
-    class Account(BaseModel):
-        token: kind = Field(default_factory=lambda: made.append(factory()) or made[-1])
-
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("account/ada", "{}")
-        async with client.collection("account/", Account).mirror() as accounts:
-            assert accounts["ada"].token in made
-
-
-async def test_a_read_keeps_the_time_zone_of_a_default(kvbus_cluster):
-    zone, days = ZoneInfo("Europe/Berlin"), iter(range(1, 29))
-
-    class Meeting(BaseModel):
-        at: datetime = Field(default_factory=lambda: datetime(2027, 1, next(days), tzinfo=zone))
-
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("meeting/weekly", "{}")
-        async with client.collection("meeting/", Meeting).mirror() as meetings:
-            assert meetings["weekly"] == meetings["weekly"]
-            assert meetings["weekly"].at.tzinfo is zone
-
-
-async def test_reads_stay_equal_if_a_default_factory_changes_its_value_only_later(kvbus_cluster):
-    today = [1]
-
-    class Offer(BaseModel):
-        day: int = Field(default_factory=lambda: today[0])
-
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("offer/tea", "{}")
-        async with client.collection("offer/", Offer).mirror() as offers:
-            before, today[0] = offers.copy(), 2
-            assert offers.copy() == before
-
-
 async def test_each_read_of_a_value_that_cannot_be_copied_is_a_new_object(kvbus_cluster):
     async with kvbus_cluster.async_client(keyspace="shop") as client:
         await client.put("limit/api", '{"rates":[10]}')
@@ -255,41 +204,17 @@ async def test_each_read_of_a_value_that_cannot_be_copied_is_a_new_object(kvbus_
             assert limits["api"].rates == [10]
 
 
-async def test_a_missing_field_freezes_neither_a_derived_field_nor_a_shared_object(kvbus_cluster):
-    now, cache = [1], {}
+async def test_validators_see_the_stored_json_if_a_default_factory_fills_a_field(kvbus_cluster):
+    class Price(BaseModel):
+        price_id: UUID = Field(default_factory=uuid4)
+        cents: int
 
-    @dataclass
-    class Offer:
-        seen: int
-        salt: UUID = field(default_factory=uuid4)
-
-        def __post_init__(self):
-            self.seen, self.cache = now[0], cache
-
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("offer/tea", '{"seen": 1}')
-        async with client.collection("offer/", Offer).mirror() as offers:
-            first, now[0] = offers["tea"], 2
-            assert (offers["tea"].seen, offers["tea"].salt) == (2, first.salt)
-            assert offers["tea"].cache is cache
-
-
-async def test_a_repeated_default_stays_unset_and_freezes_no_field_that_a_hook_fills(kvbus_cluster):
-    now = [1]
-
-    class Offer(BaseModel):
-        until: int
-        offer_id: UUID = Field(default_factory=uuid4, alias="offerId")
-        is_listed: bool = False
-        is_active: bool | None = None
-
-        def model_post_init(self, context):
-            if self.is_active is None:
-                self.is_active = now[0] < self.until
+        @model_validator(mode="before")
+        @classmethod
+        def convert_euros(cls, fields):
+            return fields if "price_id" in fields else {"cents": fields["cents"] * 100}
 
     async with kvbus_cluster.async_client(keyspace="shop") as client:
-        await client.put("offer/tea", '{"until": 5}')
-        async with client.collection("offer/", Offer).mirror() as offers:
-            first, now[0] = offers["tea"], 9
-            assert offers["tea"].offer_id == first.offer_id
-            assert offers["tea"].model_dump(exclude_unset=True) == {"until": 5, "is_active": False}
+        await client.put("price/tea", '{"cents": 5}')
+        async with client.collection("price/", Price).mirror() as prices:
+            assert prices["tea"].cents == 500
