@@ -15,17 +15,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from logging import getLogger
 
 from kvbus.client.api.operation import Operation
 
-_log = getLogger("kvbus.client")
 SHORT_SERIES = 8
 """The number of waiting operations that can afford a round trip each."""
-_OVERTAKING = (
-    "more than %d transactions of one task or pipeline that check the same key are waiting, so they may commit out of "
-    "order; await a transaction, or end its pipeline, before you send one that must follow it"
-)
 _Line = tuple[object, str, bytes | None]
 """A caller, a keyspace and a checked key."""
 _Queues = dict[_Line, OrderedDict[Operation, None]]
@@ -45,7 +39,6 @@ class CallerOrder:
         # Both are in the order of the calls. No queue is empty, and none begins with a get.
         self._unsent: _Queues = {}
         self._incomplete: _Queues = {}
-        self._has_warned = False
 
     def add_transaction(self, transaction: Operation, checked: Iterable[bytes]) -> list[Operation]:
         """Record a new transaction and the keys that it only checks. Return those that are no longer held."""
@@ -90,9 +83,6 @@ class CallerOrder:
                 continue
             blocking = [queue for line in self.lines[each] if next(iter(queue := self._unsent[line])) is not each]
             if all(len(queue) > SHORT_SERIES for queue in blocking):
-                if blocking and not self._has_warned:
-                    self._has_warned = True
-                    _log.warning(_OVERTAKING, SHORT_SERIES)
                 del self.held[each]
                 ready.append(each)
                 transactions += self._leave(self._unsent, each)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident, main_thread
+from time import monotonic
 
 from kvbus.client.api.operation import Operation
 
@@ -12,6 +13,8 @@ _STALLED_LEADER_SECONDS, _STUCK_LOCK_SECONDS = 0.25, 1.0
 """A signal handler is presumably running if the leader does not poll, or if the lock stays taken, for this long."""
 _STAND_IN_SECONDS = 0.005
 """The interval at which the other threads read the sockets during that time."""
+_BLOCKED_HOLDER_SECONDS = 3.0
+"""Any holder of the lock counts as blocked after this long. It may be waiting for a logging handler that needs it."""
 
 
 class Call:
@@ -180,15 +183,16 @@ class SharedPoller:
         return False
 
     def is_lock_stuck(self) -> bool:
-        """Wait until the lock is free. Return True if a signal handler seems to have interrupted its holder."""
+        """Wait until the lock is free. Return True if its holder seems to be interrupted or blocked."""
         if get_ident() == main_thread().ident:
             return False
+        blocked_at = monotonic() + _BLOCKED_HOLDER_SECONDS
         while True:
             suspect = self._main_call()
             if self.lock.acquire(timeout=_STAND_IN_SECONDS if self._is_stuck else _STUCK_LOCK_SECONDS):
                 self.lock.release()
                 return False
-            if suspect is not None and suspect is self._main_call():
+            if (suspect is not None and suspect is self._main_call()) or monotonic() >= blocked_at:
                 self._is_stuck = True
                 return True
 

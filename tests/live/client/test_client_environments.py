@@ -293,6 +293,23 @@ def test_a_slow_thread_that_holds_the_lock_opens_no_further_client(
         assert separate == []
 
 
+@pytest.mark.usefixtures("short_stalls")
+def test_a_thread_that_holds_the_lock_may_wait_for_another_one(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A warning about a watch can wait like this for a logging handler that stores its records through the client."""
+
+    def flush_after_other_put(machine: ClientMachine, now: float) -> Any:
+        if not puts:
+            puts.append(other.submit(client.put, "b", "v"))
+            puts[0].result(timeout=10)
+        return flush(machine, now)
+
+    flush, puts = ClientMachine.flush, []
+    with ThreadPoolExecutor(1) as holder, ThreadPoolExecutor(1) as other, Client(node.address) as client:
+        client.put("k", "v")
+        monkeypatch.setattr(ClientMachine, "flush", flush_after_other_put)
+        assert holder.submit(client.put, "a", "v", deadline_ms=20_000).exception(timeout=20) is None
+
+
 def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
     client = Client(node.address)
     client.put("k", "v")

@@ -22,7 +22,8 @@ async def test_only_a_short_series_of_fenced_transactions_keeps_its_order(kvbus_
         assert kvbus_cluster.now() - started_at < 0.3
     revisions = [each.rev for each in replies]
     assert (revisions == sorted(revisions)) is is_ordered
-    assert sum("await a transaction" in each for each in caplog.messages) == (0 if is_ordered else 1)
+    # A shared client holds its lock here, so a logging handler that uses the client could block it.
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(("options", "puts"), [({}, 3.8), ({"ttl_ms": 60_000}, 3.4)], ids=["plain", "ttl"])
