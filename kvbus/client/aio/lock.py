@@ -51,7 +51,7 @@ class AsyncLock(LockState):
         super().__init__(caller, settings)
         self._perform = perform
         self._renewer: asyncio.Task[None] | None = None
-        self._acquisition: asyncio.Future[None]
+        self._acquisition: asyncio.Future[Exception | None]
 
     async def acquire(self) -> bool:
         """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
@@ -67,12 +67,13 @@ class AsyncLock(LockState):
             WrongType: The key holds a set or a map.
             ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
-        self._acquisition = asyncio.ensure_future(self._perform(self._new_lease(_Wakeup()).acquire()))
+        self._acquisition = asyncio.ensure_future(self._try_acquire(self._perform, self._new_lease(_Wakeup())))
         try:
             # A cancelled waiter may replace the acquisition with its own.
             while not self._acquisition.done():
                 await asyncio.wait([self._acquisition])
-            self._acquisition.result()
+            if (error := self._acquisition.result()) is not None:
+                raise error
         except GeneratorExit:
             # A coroutine that is being garbage-collected cannot await.
             raise
@@ -135,6 +136,15 @@ class AsyncLock(LockState):
             # The block's own exception takes precedence.
             with suppress(*(() if kind is None else (LockLost,))):
                 await self.release()
+
+    @staticmethod
+    async def _try_acquire(perform: Callable[[Procedure[None]], Awaitable[None]], lease: Lease) -> Exception | None:
+        """Return the error of an acquisition. If its task raised it, so would a program that awaits all tasks."""
+        try:
+            await perform(lease.acquire())
+        except Exception as error:
+            return error
+        return None
 
     # The renewer has no reference to the lock, so that the lease notices when the program drops the lock.
     @staticmethod

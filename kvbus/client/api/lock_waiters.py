@@ -23,7 +23,8 @@ from kvbus.errors import ClientError
 FIRST_POLL_SECONDS = 0.01
 STALL_SECONDS = 1.0
 """Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
-_SPARE_SHARE = 0.25
+_SPARE_SHARE, _USABLE_SHARE = 0.25, 0.75
+"""Pauses may take the first share of a backlog's spare time, which ends at the second share of the timeout."""
 _SHORT_TIMEOUT_SECONDS = 2.0
 """A pause takes so much of a shorter timeout that the waiters behind it would time out."""
 
@@ -50,6 +51,10 @@ class Waiter:
         self.lease, self.wakeup, self.joined_at, self.deadline = lease, wakeup, joined_at, deadline
         self.poll_at = inf
         self.is_claiming = self.is_polling = False
+
+    def time_at(self, share: float) -> float:
+        """Return the time at which this share of the timeout has passed."""
+        return self.joined_at + (self.deadline - self.joined_at) * share
 
 
 class WaitQueue:
@@ -205,7 +210,7 @@ class WaitQueue:
         turn that has met a competitor. Only a pause can reveal a competitor, so a waiter with a long timeout also
         spends a share of the backlog's spare time on pauses, or makes a whole pause if the backlog times out anyway.
         """
-        halfway, waited_seconds = (waiter.joined_at + waiter.deadline) / 2, turn.released_at - waiter.joined_at
+        halfway, waited_seconds = waiter.time_at(0.5), turn.released_at - waiter.joined_at
         is_short = waiter.deadline - waiter.joined_at < _SHORT_TIMEOUT_SECONDS
         if waited_seconds <= 0 or (is_short and not turn.waited_seconds):
             return halfway
@@ -215,9 +220,10 @@ class WaitQueue:
             return max(halfway, turn.released_at + seconds)
         if not turn.waited_seconds:
             # The last waiter may have to wait for as long again as this one has waited.
-            deadline = min(waiter.deadline, next(reversed(self._waiters), waiter).deadline - waited_seconds)
+            last = next(reversed(self._waiters), waiter)
+            spare_until = min(waiter.time_at(_USABLE_SHARE), last.time_at(_USABLE_SHARE) - waited_seconds)
             pauses = 1 + waited_seconds / turn.held_seconds
-            seconds = min(seconds, (deadline - turn.released_at) * _SPARE_SHARE / pauses)
+            seconds = min(seconds, (spare_until - turn.released_at) * _SPARE_SHARE / pauses)
         return min(max(halfway, turn.released_at + seconds), waiter.deadline)
 
     def _first(self) -> Waiter | None:

@@ -271,6 +271,23 @@ async def test_a_burst_without_a_competitor_meets_a_tight_timeout(kvbus_cluster)
         assert all(await asyncio.gather(*(hold(client, 0.1, 4250) for _ in range(40))))
 
 
+async def test_a_backlog_without_a_competitor_meets_a_long_timeout_that_it_nearly_needs(kvbus_cluster):
+    async def work():
+        return [await hold(client, 0.05, 2000) for _ in range(10)]
+
+    async with kvbus_cluster.async_client() as client:
+        await client.get("{a}")
+        assert await asyncio.gather(*(work() for _ in range(36))) == [[True] * 10] * 36
+
+
+async def test_a_timeout_that_the_waiter_handles_reaches_no_program_that_awaits_all_tasks(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client, new_lock(client, None):
+        earlier, waiter = asyncio.all_tasks(), asyncio.create_task(hold(client, 0, 300))
+        await asyncio.sleep(0.1)
+        await asyncio.gather(*asyncio.all_tasks() - earlier)
+        assert waiter.result() is False
+
+
 async def test_a_missed_short_timeout_causes_no_further_ones_without_a_competitor(kvbus_cluster):
     async def work():
         return all([await hold(client, 0.02, 120) for _ in range(15)])
