@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     )
     from kvbus.local.store import LocalStore
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __all__ = [
     "AsyncClient",
