@@ -182,9 +182,11 @@ class Watches:
     Attributes:
         is_due: Whether :meth:`step` has work to do.
         running: The watches that have not stopped, as of the last check.
+        warn: Logs a warning, with the arguments of ``Logger.warning``.
     """
 
     def __init__(self, transport: Transport) -> None:
+        self.warn: Callable[..., None] = logger.warning
         self.is_due = False
         self.running: list[_Running] = []
         self._transport = transport
@@ -367,7 +369,7 @@ class Watches:
         elif seconds >= _WARN_SECONDS and not running.has_warned:
             running.has_warned = True
             message = "a watch in keyspace %s has been unable to follow its keys for %d s and keeps trying: %s"
-            logger.warning(message, watch.params.keyspace, seconds, error)
+            self.warn(message, watch.params.keyspace, seconds, error)
 
     def _describe_cluster(self) -> None:
         """Request the topology and the keyspaces, unless that is in progress or has just been done."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from random import getrandbits, random
-from threading import get_ident
+from threading import Thread, get_ident
 from time import monotonic, sleep
 from typing import Self
 
@@ -247,6 +248,7 @@ class Client(BlockingOperations):
             client_name=new_client_name(),
             node_offset=getrandbits(16),
         )
+        self._machine.watches.warn = partial(_call_in_thread, self._machine.watches.warn)
         # Poll the raw descriptors, because ZeroMQ sockets may be used only while the lock is held.
         self._poller = self._open_poller()
         self._handlers: dict[int, tuple[Callable[[DealerConnection], None], DealerConnection]] = {}
@@ -427,3 +429,12 @@ class Client(BlockingOperations):
         for socket in (connection.socket, connection.monitor):
             del self._handlers[socket.fileno()]
             self._poller.unregister(socket.fileno())
+
+
+def _call_in_thread(log: Callable[..., None], *arguments: object) -> None:
+    """Log outside the client's lock, because a handler may be slow, or may wait for a thread that needs the lock."""
+    try:
+        Thread(target=log, args=arguments, name="kvbus-log", daemon=True).start()
+    except RuntimeError:
+        # The process may start no further thread, for example because it is exiting.
+        log(*arguments)

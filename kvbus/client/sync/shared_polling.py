@@ -13,8 +13,8 @@ _STALLED_LEADER_SECONDS, _STUCK_LOCK_SECONDS = 0.25, 1.0
 """A signal handler is presumably running if the leader does not poll, or if the lock stays taken, for this long."""
 _STAND_IN_SECONDS = 0.005
 """The interval at which the other threads read the sockets during that time."""
-_BLOCKED_HOLDER_SECONDS = 3.0
-"""Any holder of the lock counts as blocked after this long. It may be waiting for a logging handler that needs it."""
+_BLOCKED_HOLDER_SECONDS = 30.0
+"""Any holder of the lock counts as blocked after this long. It may run a finalizer that waits for another thread."""
 
 
 class Call:

@@ -19,6 +19,7 @@ from typing import Any, cast
 import pytest
 
 from kvbus import AsyncClient, Client, Siblings
+from kvbus.client.machine import watches
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.client.sync import shared_polling
 from kvbus.errors import ClientError, ConfigError, NoQuorum, RequestTimeout
@@ -295,7 +296,7 @@ def test_a_slow_thread_that_holds_the_lock_opens_no_further_client(
 
 @pytest.mark.usefixtures("short_stalls")
 def test_a_thread_that_holds_the_lock_may_wait_for_another_one(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A warning about a watch can wait like this for a logging handler that stores its records through the client."""
+    """The garbage collector can run a finalizer that waits like this, for example for a logging handler."""
 
     def flush_after_other_put(machine: ClientMachine, now: float) -> Any:
         if not puts:
@@ -304,10 +305,28 @@ def test_a_thread_that_holds_the_lock_may_wait_for_another_one(node: FakeNode, m
         return flush(machine, now)
 
     flush, puts = ClientMachine.flush, []
+    monkeypatch.setattr(shared_polling, "_BLOCKED_HOLDER_SECONDS", 0.1)
     with ThreadPoolExecutor(1) as holder, ThreadPoolExecutor(1) as other, Client(node.address) as client:
         client.put("k", "v")
         monkeypatch.setattr(ClientMachine, "flush", flush_after_other_put)
         assert holder.submit(client.put, "a", "v", deadline_ms=20_000).exception(timeout=20) is None
+
+
+def test_the_warning_about_a_watch_leaves_the_client_to_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    def warn(*_: object) -> None:
+        (poller,) = client._pollers.values()
+        if is_free := poller.lock.acquire(timeout=2):
+            poller.lock.release()
+        was_free.append(is_free)
+
+    was_free, stopped = [], FakeNode(FakeStore())
+    stopped.stop()
+    monkeypatch.setattr(watches, "_WARN_SECONDS", 0.1)
+    monkeypatch.setattr(watches.logger, "warning", warn)
+    with ThreadPoolExecutor(1) as follower, Client(stopped.address) as client:
+        follower.submit(client.watch, "k", wait_for_cluster=True)
+        wait_for(lambda: was_free)
+    assert was_free == [True]
 
 
 def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
