@@ -51,7 +51,7 @@ class AsyncLock(LockState):
         super().__init__(caller, settings)
         self._perform = perform
         self._renewer: asyncio.Task[None] | None = None
-        self._acquisition: asyncio.Future[Exception | None]
+        self._acquisition: asyncio.Future[list[Exception]]
 
     async def acquire(self) -> bool:
         """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
@@ -72,8 +72,9 @@ class AsyncLock(LockState):
             # A cancelled waiter may replace the acquisition with its own.
             while not self._acquisition.done():
                 await asyncio.wait([self._acquisition])
-            if (error := self._acquisition.result()) is not None:
-                raise error
+            if errors := self._acquisition.result():
+                # The traceback refers to this lock, which would otherwise keep the error and form a cycle.
+                raise errors.pop()
         except GeneratorExit:
             # A coroutine that is being garbage-collected cannot await.
             raise
@@ -138,13 +139,13 @@ class AsyncLock(LockState):
                 await self.release()
 
     @staticmethod
-    async def _try_acquire(perform: Callable[[Procedure[None]], Awaitable[None]], lease: Lease) -> Exception | None:
-        """Return the error of an acquisition. If its task raised it, so would a program that awaits all tasks."""
+    async def _try_acquire(perform: Callable[[Procedure[None]], Awaitable[None]], lease: Lease) -> list[Exception]:
+        """Return any error in a list, because a program that awaits all tasks would take it for a failed task."""
         try:
             await perform(lease.acquire())
         except Exception as error:
-            return error
-        return None
+            return [error]
+        return []
 
     # The renewer has no reference to the lock, so that the lease notices when the program drops the lock.
     @staticmethod

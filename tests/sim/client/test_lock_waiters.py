@@ -284,7 +284,8 @@ async def test_a_timeout_that_the_waiter_handles_reaches_no_program_that_awaits_
     async with kvbus_cluster.async_client() as client, new_lock(client, None):
         earlier, waiter = asyncio.all_tasks(), asyncio.create_task(hold(client, 0, 300))
         await asyncio.sleep(0.1)
-        await asyncio.gather(*asyncio.all_tasks() - earlier)
+        results = await asyncio.gather(*asyncio.all_tasks() - earlier, return_exceptions=True)
+        assert not any(isinstance(each, Exception) for each in results)
         assert waiter.result() is False
 
 
