@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from random import getrandbits, random
@@ -434,7 +435,7 @@ class Client(BlockingOperations):
 def _call_in_thread(log: Callable[..., None], *arguments: object) -> None:
     """Log outside the client's lock, because a handler may be slow, or may wait for a thread that needs the lock."""
     try:
-        Thread(target=log, args=arguments, name="kvbus-log", daemon=True).start()
+        Thread(target=copy_context().run, args=(log, *arguments), name="kvbus-log", daemon=False).start()
     except RuntimeError:
         # The process may start no further thread, for example because it is exiting.
         log(*arguments)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import ContextVar
 from copy import copy
 from datetime import timedelta
 from typing import Any, cast
@@ -317,16 +318,17 @@ def test_the_warning_about_a_watch_leaves_the_client_to_other_threads(monkeypatc
         (poller,) = client._pollers.values()
         if is_free := poller.lock.acquire(timeout=2):
             poller.lock.release()
-        was_free.append(is_free)
+        seen.append((is_free, request_id.get(None), threading.current_thread().daemon))
 
-    was_free, stopped = [], FakeNode(FakeStore())
+    seen, request_id, stopped = [], ContextVar("request_id"), FakeNode(FakeStore())
     stopped.stop()
     monkeypatch.setattr(watches, "_WARN_SECONDS", 0.1)
     monkeypatch.setattr(watches.logger, "warning", warn)
-    with ThreadPoolExecutor(1) as follower, Client(stopped.address) as client:
+    follower = ThreadPoolExecutor(1, initializer=request_id.set, initargs=(7,))
+    with follower, Client(stopped.address) as client:
         follower.submit(client.watch, "k", wait_for_cluster=True)
-        wait_for(lambda: was_free)
-    assert was_free == [True]
+        wait_for(lambda: seen)
+    assert seen == [(True, 7, False)]
 
 
 def test_a_signal_handler_may_close_the_client_that_it_interrupts(node: FakeNode) -> None:
