@@ -104,6 +104,7 @@ class PeerOutages:
                 if now < each.until and members >> peer & 1
             }
             links.on_probation = mask_of(list(failed_at))
+            links.failed_last = max(failed_at, key=failed_at.__getitem__, default=None)
             links.mark(Impairment.PROBATION, mask_of(capped(failed_at, members.bit_count())))
 
     def _count_crashes(self, now: float) -> None:

@@ -116,6 +116,8 @@ class PeerHealth:
         # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
         self.on_probation: NodeMask = 0
         self.crashed: NodeMask = 0
+        # The peer on probation whose failure is the most recent.
+        self.failed_last: NodeIndex | None = None
         # The peers whose links have recently been saturated by data, even if those links are idle now.
         self.narrow: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.

@@ -328,3 +328,17 @@ def test_leader_whose_link_flaps_hands_its_group_to_an_owner_that_only_remembers
         world.timeline.run(5)
         leaders.append(leader(world))
     assert leaders[2:] == [steady.index] * 2
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_write_is_not_forwarded_to_the_replica_that_failed_last_if_all_are_on_probation(position):
+    world = cluster(6, "ap")
+    earlier = list(world.owners("default", KEY))
+    last = earlier.pop(position)
+    for name in (*earlier, last):
+        world.kill(name)
+        world.timeline.run(0.5)
+        world.start(name)
+        world.timeline.run(3)
+    receivers = receivers_of(world, outsider(world), lambda node: None, ap.FORWARD, lambda each: each.put(KEY, b"v"))
+    assert {world.name_of(peer) for peer in flat(receivers)} == set(earlier)

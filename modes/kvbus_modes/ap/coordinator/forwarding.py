@@ -69,6 +69,10 @@ class Forwarder:
         """Send ``parts`` to one reachable replica, in order. ``space`` is the number of their keyspace."""
         self._rotation += 1
         candidates = self._links.candidates(replicas, self._rotation, now)
+        if candidates and candidates[-1] == self._links.failed_last:
+            # All replicas are impaired, and a write cannot be hedged. The one that has failed last may still be faulty,
+            # so it goes behind the others of its rank.
+            candidates = self._links.ranked([*reversed(candidates[:-1]), candidates[-1]], now)[::-1]
         # A write that is sent again must not overtake a later write of its key in another part.
         keys = [key for part in parts for key in dict.fromkeys(part.keys)] if len(parts) > 1 else ()
         substitute = candidates[-2] if len(candidates) > 1 and len(set(keys)) == len(keys) else None
