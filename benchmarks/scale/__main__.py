@@ -34,7 +34,7 @@ def _capacities(cluster: Machines, seconds: float) -> list[Capacity]:
     )
     results: list[Capacity] = []
     for load in LOADS:
-        results.append(result := measure_capacity(cluster, load, seconds))
+        results.append(result := measure_capacity(cluster, load, seconds * load.duration_factor))
         busy = f"the busiest node is {result.busiest:.0%} busy, and the average node {result.mean:.0%}"
         print(f"  {load.name:17}{result.rate:10,.0f} keys/s; {busy}", flush=True)
     return results
@@ -78,7 +78,7 @@ def main(
     only: Annotated[str, typer.Option(help="Run only this part: capacity or changes.")] = "",
     per_machine: Annotated[int, typer.Option(min=1, max=16, help="The number of nodes on each machine.")] = 8,
     raft_groups: Annotated[int | None, typer.Option(help="The default is the number that kvbus init chooses.")] = None,
-    seconds: Annotated[float, typer.Option(min=0.01, help="Virtual seconds per measurement of the capacity.")] = 0.15,
+    seconds: Annotated[float, typer.Option(min=0.01, help="Virtual seconds per measurement of single puts.")] = 0.15,
     power_failure: Annotated[
         bool, typer.Option(help="The failing machine loses its power instead of crashing.")
     ] = False,

@@ -23,6 +23,8 @@ class Load(NamedTuple):
     """Closed loops of puts with ``batch`` new keys in each call. ``calls`` are in flight for every three nodes.
 
     The ``clients`` take turns. Each keeps its coordinators, so with few clients, chance decides the busiest node.
+    The rate of batches varies by 5 % from one tenth of a second to the next, so they are measured ``duration_factor``
+    times as long.
     """
 
     name: str
@@ -30,9 +32,14 @@ class Load(NamedTuple):
     batch: int
     calls: int
     clients: int
+    duration_factor: int = 1
 
 
-LOADS = (Load("AP put", AP, 1, 96, 128), Load("AP put_many(128)", AP, 128, 8, 512), Load("CP put", CP, 1, 96, 32))
+LOADS = (
+    Load("AP put", AP, 1, 96, 128),
+    Load("AP put_many(128)", AP, 128, 8, 512, duration_factor=6),
+    Load("CP put", CP, 1, 96, 32),
+)
 
 
 class Capacity(NamedTuple):
