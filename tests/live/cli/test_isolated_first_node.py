@@ -7,9 +7,12 @@ import re
 from threading import Barrier
 
 import pytest
+from typer.testing import CliRunner
 
 from kvbus.cli import quorum_failover
+from kvbus.cli.main import app
 from kvbus.client import Client
+from kvbus.client.machine.node_health import NodeHealth
 from tests.live.local_cluster import local_cluster, open_here, run_kvbus
 from tests.live.polling import wait_for
 
@@ -83,6 +86,9 @@ def test_the_other_addresses_are_probed_together(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["keyspace drop bank --yes", "leave n3 --lost --force --timeout 5"])
-def test_other_changes_of_the_cluster_stay_on_the_isolated_node(cluster, command):
-    refused = kvbus(cluster.addresses, *command.split())
-    assert refused.returncode == 4, refused.stdout + refused.stderr
+def test_other_changes_of_the_cluster_stay_on_the_isolated_node(cluster, command, monkeypatch):
+    # The others report the node as unreachable, so a client prefers them until the node has replied to a probe. A
+    # command that sends its request at that moment never gets the refusal that this test is about.
+    monkeypatch.setattr(NodeHealth, "suspect", lambda *_, **__: None)
+    refused = CliRunner().invoke(app, [*command.split(), "--connect", ",".join(cluster.addresses)])
+    assert refused.exit_code == 4, refused.output
