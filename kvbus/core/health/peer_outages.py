@@ -98,14 +98,13 @@ class PeerOutages:
                 if late >> peer & 1:
                     each.record_delay(now)
             members = self._topology.member_mask
-            failed_at = {
-                peer: (each.failed_at,)
+            links.failed_at = {
+                peer: each.failed_at
                 for peer, each in self._failures.items()
                 if now < each.until and members >> peer & 1
             }
-            links.on_probation = mask_of(list(failed_at))
-            links.failed_last = max(failed_at, key=failed_at.__getitem__, default=None)
-            links.mark(Impairment.PROBATION, mask_of(capped(failed_at, members.bit_count())))
+            links.on_probation = mask_of(list(links.failed_at))
+            links.mark(Impairment.PROBATION, mask_of(capped(links.failed_at, members.bit_count())))
 
     def _count_crashes(self, now: float) -> None:
         for peer in [peer for peer, failed_in in self._failed_in.items() if 0 < failed_in < self._incarnation_of(peer)]:

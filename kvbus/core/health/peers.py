@@ -116,8 +116,8 @@ class PeerHealth:
         # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
         self.on_probation: NodeMask = 0
         self.crashed: NodeMask = 0
-        # The peer on probation whose failure is the most recent.
-        self.failed_last: NodeIndex | None = None
+        # The time of the latest failure of each peer on probation.
+        self.failed_at: dict[NodeIndex, float] = {}
         # The peers whose links have recently been saturated by data, even if those links are idle now.
         self.narrow: NodeMask = 0
         # The peers that have each impairment, and those that have any. Silence is derived from the links instead.
@@ -363,6 +363,10 @@ class PeerHealth:
         A node avoids at most half of the members, but a fault of its own network puts all its peers on probation.
         """
         return self.reachable() & ~(self.badly_linked() | self.on_probation & ~self.crashed)
+
+    def failed_last(self, nodes: Iterable[NodeIndex]) -> NodeIndex | None:
+        """Return the one of ``nodes`` whose failure is the most recent, or None if none is on probation."""
+        return max(self.failed_at.keys() & nodes, key=self.failed_at.__getitem__, default=None)
 
     def reasons_to_depose(self, leader: NodeIndex, now: float) -> int:
         """Return the sum of the impairments for which this node would depose ``leader``."""

@@ -21,6 +21,7 @@ _FORGET_SECONDS = 300.0
 _REPEATED_FAILURES = 3
 
 _Node = TypeVar("_Node")
+_Severity = TypeVar("_Severity", float, tuple[float, ...])
 
 
 @dataclass(slots=True)
@@ -59,7 +60,7 @@ class Probation:
         return now < self.until and self.failures >= _REPEATED_FAILURES
 
 
-def capped(suspects: Mapping[_Node, tuple[float, ...]], node_count: int) -> list[_Node]:
+def capped(suspects: Mapping[_Node, _Severity], node_count: int) -> list[_Node]:
     """Return the suspects to avoid, which are those with the highest values.
 
     Past faults count against at most half of the nodes, because the others could not carry the load. Source: Envoy's

@@ -330,15 +330,27 @@ def test_leader_whose_link_flaps_hands_its_group_to_an_owner_that_only_remembers
     assert leaders[2:] == [steady.index] * 2
 
 
-@pytest.mark.parametrize("position", range(3))
-def test_write_is_not_forwarded_to_the_replica_that_failed_last_if_all_are_on_probation(position):
-    world = cluster(6, "ap")
-    earlier = list(world.owners("default", KEY))
-    last = earlier.pop(position)
-    for name in (*earlier, last):
+def coordinators_after_crashes(world, via, names):
+    for name in names:
         world.kill(name)
         world.timeline.run(0.5)
         world.start(name)
         world.timeline.run(3)
-    receivers = receivers_of(world, outsider(world), lambda node: None, ap.FORWARD, lambda each: each.put(KEY, b"v"))
-    assert {world.name_of(peer) for peer in flat(receivers)} == set(earlier)
+    receivers = receivers_of(world, via, lambda node: None, ap.FORWARD, lambda client: client.put(KEY, b"v"))
+    return {world.name_of(peer) for peer in flat(receivers)}
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_write_is_not_forwarded_to_the_replica_that_failed_last_if_all_are_on_probation(position):
+    world = cluster(8, "ap")
+    earlier = list(world.owners("default", KEY))
+    via, bystander, *_ = (name for name in world.names if name not in earlier)
+    last = earlier.pop(position)
+    assert coordinators_after_crashes(world, via, [*earlier, last, bystander]) == set(earlier)
+
+
+def test_write_stays_in_its_data_centre_although_the_local_replica_failed_last():
+    dcs = {"n1": "east", "n2": "east", "n3": "west", "n4": "west"}
+    world = cluster(4, "ap", sites=Sites(dcs=dcs, witnesses=frozenset(), replicas={"east": 1, "west": 1}), n=2)
+    local, remote = sorted(world.owners("default", KEY))
+    assert coordinators_after_crashes(world, outsider(world), [remote, local]) == {local}

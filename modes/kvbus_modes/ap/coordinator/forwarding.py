@@ -67,12 +67,7 @@ class Forwarder:
         self, replicas: ReplicaSet, space: int, parts: Sequence[RequestColumns], now: float, out: Effects
     ) -> None:
         """Send ``parts`` to one reachable replica, in order. ``space`` is the number of their keyspace."""
-        self._rotation += 1
-        candidates = self._links.candidates(replicas, self._rotation, now)
-        if candidates and candidates[-1] == self._links.failed_last:
-            # All replicas are impaired, and a write cannot be hedged. The one that has failed last may still be faulty,
-            # so it goes behind the others of its rank.
-            candidates = self._links.ranked([*reversed(candidates[:-1]), candidates[-1]], now)[::-1]
+        candidates = self._next_candidates(replicas, now)
         # A write that is sent again must not overtake a later write of its key in another part.
         keys = [key for part in parts for key in dict.fromkeys(part.keys)] if len(parts) > 1 else ()
         substitute = candidates[-2] if len(candidates) > 1 and len(set(keys)) == len(keys) else None
@@ -85,6 +80,20 @@ class Forwarder:
             deadline = round_up_to(now + seconds, min(seconds * _STEP_SHARE, TIMER_RESOLUTION_SECONDS))
             batch = ForwardedBatch(candidates[-1], columns, now, deadline, space, self._topology.epoch, substitute)
             self._send(batch, now, out)
+
+    def _next_candidates(self, replicas: ReplicaSet, now: float) -> list[NodeIndex]:
+        """Return the reachable replicas, with the one whose turn it is last.
+
+        A write cannot be hedged, so it times out if its coordinator fails again. If the replicas are on probation, the
+        one that has failed last therefore misses its turn. It is chosen only if no other is as near and as healthy.
+        """
+        candidates: list[NodeIndex] = []
+        for _ in replicas.nodes:
+            self._rotation += 1
+            candidates = self._links.candidates(replicas, self._rotation, now)
+            if not candidates or candidates[-1] != self._links.failed_last(candidates):
+                break
+        return candidates
 
     def _send(self, batch: ForwardedBatch, now: float, out: Effects) -> None:
         batch_id = self._new_batch_id()
