@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from threading import Barrier
+from unittest.mock import patch
 
 import pytest
 from typer.testing import CliRunner
@@ -13,7 +14,7 @@ from kvbus.cli import quorum_failover
 from kvbus.cli.main import app
 from kvbus.client import Client
 from kvbus.client.machine.node_health import NodeHealth
-from tests.live.local_cluster import local_cluster, open_here, run_kvbus
+from tests.live.local_cluster import local_cluster, open_here
 from tests.live.polling import wait_for
 
 SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n[keyspaces.old]\nmode = "ap"\n'
@@ -23,15 +24,18 @@ SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n[ke
 def cluster(tmp_path_factory):
     with local_cluster(tmp_path_factory.mktemp("isolated"), settings=SETTINGS) as running:
         first, second, _ = running.addresses
-        assert kvbus(running.addresses, "put", "account", "100", "--ks", "bank").returncode == 0
-        assert kvbus(running.addresses, "partition", "n1 | n2,n3").returncode == 0
+        assert kvbus(running.addresses, "put", "account", "100", "--ks", "bank").exit_code == 0
+        assert kvbus(running.addresses, "partition", "n1 | n2,n3").exit_code == 0
         wait_for(lambda: "no_quorum" in kvbus([first], "get", "account", "--ks", "bank").stderr)
-        wait_for(lambda: kvbus([second], "scan", "--ks", "bank").returncode == 0)
+        wait_for(lambda: kvbus([second], "scan", "--ks", "bank").exit_code == 0)
         yield running
 
 
 def kvbus(addresses, *arguments):
-    return run_kvbus(*arguments, "--connect", ",".join(addresses))
+    # The other nodes report the first one as unreachable, so a client prefers them until it has replied to a probe. A
+    # command that sends its request at that moment would never reach the isolated node.
+    with patch.object(NodeHealth, "suspect"):
+        return CliRunner().invoke(app, [*arguments, "--connect", ",".join(addresses)])
 
 
 def test_cp_requests_move_to_the_majority_and_are_applied_once(cluster):
@@ -51,16 +55,16 @@ def test_a_request_does_not_move_to_a_node_that_reaches_no_further_member(cluste
 
 
 def test_a_keyspace_is_added_through_the_majority(cluster):
-    assert kvbus(cluster.addresses, "keyspace", "add", "carts").returncode == 0
+    assert kvbus(cluster.addresses, "keyspace", "add", "carts").exit_code == 0
     with Client(cluster.addresses[1]) as client:
         assert "carts" in client.hello()["keyspaces"]
 
 
 def test_a_keyspace_command_repeats_its_checks_on_the_majority(cluster):
-    assert kvbus(cluster.addresses[1:], "keyspace", "add", "orders").returncode == 0
+    assert kvbus(cluster.addresses[1:], "keyspace", "add", "orders").exit_code == 0
     added = kvbus(cluster.addresses, "keyspace", "add", "orders", "--conflicts", "newest")
     assert "keyspace orders already exists" in added.stderr
-    assert kvbus(cluster.addresses[1:], "keyspace", "drop", "old", "--yes").returncode == 0
+    assert kvbus(cluster.addresses[1:], "keyspace", "drop", "old", "--yes").exit_code == 0
     assert "there is no keyspace old" in kvbus(cluster.addresses, "keyspace", "set", "old", "--w", "1").stderr
 
 
@@ -86,9 +90,6 @@ def test_the_other_addresses_are_probed_together(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["keyspace drop bank --yes", "leave n3 --lost --force --timeout 5"])
-def test_other_changes_of_the_cluster_stay_on_the_isolated_node(cluster, command, monkeypatch):
-    # The others report the node as unreachable, so a client prefers them until the node has replied to a probe. A
-    # command that sends its request at that moment never gets the refusal that this test is about.
-    monkeypatch.setattr(NodeHealth, "suspect", lambda *_, **__: None)
-    refused = CliRunner().invoke(app, [*command.split(), "--connect", ",".join(cluster.addresses)])
+def test_other_changes_of_the_cluster_stay_on_the_isolated_node(cluster, command):
+    refused = kvbus(cluster.addresses, *command.split())
     assert refused.exit_code == 4, refused.output
