@@ -75,7 +75,10 @@ spec:
           args:
             - |
               export KVBUS_NODE__NAME="$HOSTNAME"
-              if [ "${HOSTNAME##*-}" -lt 3 ]; then
+              if [ "$HOSTNAME" = kvbus-0 ] && [ -n "$JOIN_THROUGH" ]; then
+                export KVBUS_NODE__HOST="$HOSTNAME.kvbus"
+                export KVBUS_CLUSTER__JOIN="[\"tcp://$JOIN_THROUGH.kvbus:7400\"]"
+              elif [ "${HOSTNAME##*-}" -lt 3 ]; then
                 export KVBUS_CLUSTER__INITIAL_MEMBERS="$FIRST_MEMBERS"
               else
                 export KVBUS_NODE__HOST="$HOSTNAME.kvbus"
@@ -105,6 +108,10 @@ spec:
             - name: KVBUS_CLUSTER__EXISTING
               valueFrom:
                 configMapKeyRef: { name: kvbus-existing, key: existing, optional: true }
+            # If the first three pods have all lost their volumes, this ConfigMap names a pod that still has its data.
+            - name: JOIN_THROUGH
+              valueFrom:
+                configMapKeyRef: { name: kvbus-join, key: through, optional: true }
             # Create or change this ConfigMap only while no pod runs, after you have restored all volumes.
             - name: ADOPT_TOKEN
               valueFrom:

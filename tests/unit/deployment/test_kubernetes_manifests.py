@@ -57,10 +57,20 @@ def test_unknown_manifest_key_is_detected() -> None:
         validator().validate(wrong, VERSIONS[0], strict=True)
 
 
-@pytest.mark.parametrize(("pod", "members", "join"), [("kvbus-0", 3, 0), ("kvbus-2", 3, 0), ("kvbus-3", 1, 3)])
-def test_each_pod_has_valid_node_settings(pod: str, members: int, join: int) -> None:
+@pytest.mark.parametrize(
+    ("pod", "through", "members", "join"),
+    [
+        ("kvbus-0", None, 3, 0),
+        ("kvbus-2", None, 3, 0),
+        ("kvbus-3", None, 1, 3),
+        ("kvbus-0", "kvbus-3", 1, 1),
+        ("kvbus-2", "kvbus-3", 3, 0),
+        ("kvbus-3", "kvbus-3", 1, 3),
+    ],
+)
+def test_each_pod_has_valid_node_settings(pod: str, through: str | None, members: int, join: int) -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
-    variables = environment(container)
+    variables = environment(container) | ({"JOIN_THROUGH": through} if through else {})
     (script,) = container["args"]
     begin, end = script.split("exec kvbus node --config /dev/null")
     assert not end.strip()
@@ -78,7 +88,7 @@ def test_each_pod_has_valid_node_settings(pod: str, members: int, join: int) -> 
     )
     assert done.returncode == 0, done.stderr
     first = pod if join else "kvbus-0"
-    assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400", bool(join)]
+    assert json.loads(done.stdout) == [pod, members, join, f"tcp://{first}.kvbus:7400", pod == "kvbus-3"]
 
 
 def test_the_autoscaler_may_only_scale_its_statefulset_and_write_its_config_map() -> None:
