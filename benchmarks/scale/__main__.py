@@ -21,8 +21,10 @@ from benchmarks.scale.capacity import LOADS, Capacity, measure_capacity
 from benchmarks.scale.changes import measure_changes
 from benchmarks.scale.cluster import Machines
 
-_MIN_GAIN = 1.15
-"""The factor by which a fourth machine must raise the capacity. The ideal is 4/3."""
+_MIN_GAIN, _MIN_BATCH_GAIN = 1.15, 1.05
+"""The factors by which a fourth machine must raise the capacity. The ideal is 4/3, but the machine also adds replica
+sets, which split a batch into smaller requests.
+"""
 _MIN_EFFICIENCY = 0.6
 _MAX_MOVES = 2
 
@@ -53,8 +55,9 @@ def _capacity(per_machine: int, raft_groups: int | None, seconds: float) -> Iter
         print(f"{load.name}: {ratios}; the fourth machine adds {after.rate / before.rate - 1:.0%}")
         if before.rate < _MIN_EFFICIENCY * per_machine * base.rate:
             yield f"{load.name}: three machines reach less than {_MIN_EFFICIENCY:.0%} of the ideal capacity"
-        if after.rate < _MIN_GAIN * before.rate:
-            yield f"{load.name}: the fourth machine adds less than {_MIN_GAIN - 1:.0%}"
+        min_gain = _MIN_GAIN if load.batch == 1 else _MIN_BATCH_GAIN
+        if after.rate < min_gain * before.rate:
+            yield f"{load.name}: the fourth machine adds less than {min_gain - 1:.0%}"
 
 
 def _changes(per_machine: int, raft_groups: int | None, loses_power: bool) -> Iterator[str]:
