@@ -339,8 +339,12 @@ def test_keyboard_alone_creates_finds_and_deletes_a_key(page, client):
     keyboard.press("Enter")
     expect(page.locator("#value")).to_have_value("first")
     tab_to(page, "#delete")
-    for key in ("Enter", "Escape", "Enter"):
-        keyboard.press(key)
+    keyboard.press("Enter")
+    # The browser reports a closed dialog only with its next frame, which comes before any person's next key.
+    page.locator("#confirm").evaluate("dialog => { dialog.onclose = () => dialog.classList.add('was-closed'); }")
+    keyboard.press("Escape")
+    expect(page.locator("#confirm.was-closed")).to_be_attached()
+    keyboard.press("Enter")
     assert client.get("typed/1").value == b"first"
     tab_to(page, "dialog .danger")
     keyboard.press("Enter")
