@@ -23,7 +23,7 @@ from kvbus.errors import ClientError
 FIRST_POLL_SECONDS = 0.01
 STALL_SECONDS = 1.0
 """Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
-_SPARE_SHARE, _USABLE_SHARE = 0.25, 0.75
+_SPARE_SHARE, _USABLE_SHARE = 0.25, 0.9
 """Pauses may take the first share of a backlog's spare time, which ends at the second share of the timeout."""
 _SHORT_TIMEOUT_SECONDS = 2.0
 """A pause takes so much of a shorter timeout that the waiters behind it would time out."""
@@ -42,14 +42,15 @@ class Waiter:
 
     Attributes:
         lease: The lease that the call acquires.
+        ahead: The number of waiters that were in the queue when this one joined it.
         poll_at: The time of the poll that shows whether the waiter's own write was applied, if that is unknown.
     """
 
-    __slots__ = ("deadline", "is_claiming", "is_polling", "joined_at", "lease", "poll_at", "wakeup")
+    __slots__ = ("ahead", "deadline", "is_claiming", "is_polling", "joined_at", "lease", "poll_at", "wakeup")
 
     def __init__(self, lease: Any, wakeup: Wakeup | None, joined_at: float, deadline: float) -> None:
         self.lease, self.wakeup, self.joined_at, self.deadline = lease, wakeup, joined_at, deadline
-        self.poll_at = inf
+        self.ahead, self.poll_at = 0, inf
         self.is_claiming = self.is_polling = False
 
     def time_at(self, share: float) -> float:
@@ -94,6 +95,7 @@ class WaitQueue:
             if not self._waiters:
                 self._open(waiter.joined_at)
                 self._turns[key] = turn, waiter.joined_at
+            waiter.ahead = len(self._waiters)
             self._waiters[waiter] = None
 
     def leave(self, waiter: Waiter) -> None:
@@ -219,9 +221,9 @@ class WaitQueue:
             # The first waiter is always about to time out, so a pause that ended at its deadline would be too brief.
             return max(halfway, turn.released_at + seconds)
         if not turn.waited_seconds:
-            # The last waiter may have to wait for as long again as this one has waited.
-            last = next(reversed(self._waiters), waiter)
-            spare_until = min(waiter.time_at(_USABLE_SHARE), last.time_at(_USABLE_SHARE) - waited_seconds)
+            # The queue is assumed to keep the pace at which it has served the waiters ahead of this one.
+            step_seconds, waiters = waited_seconds / max(1, waiter.ahead), [*self._waiters] or [waiter]
+            spare_until = min(each.time_at(_USABLE_SHARE) - place * step_seconds for place, each in enumerate(waiters))
             pauses = 1 + waited_seconds / turn.held_seconds
             seconds = min(seconds, (spare_until - turn.released_at) * _SPARE_SHARE / pauses)
         return min(max(halfway, turn.released_at + seconds), waiter.deadline)

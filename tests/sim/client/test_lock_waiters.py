@@ -114,8 +114,12 @@ async def test_a_client_with_waiters_leaves_permits_to_another_client(kvbus_clus
         await asyncio.wait(workers)
 
 
-@pytest.mark.parametrize("tasks", [20, 200], ids=["late backlog", "backlog that times out"])
-async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cluster, tasks):
+@pytest.mark.parametrize(
+    ("tasks", "least_share"),
+    [(20, 1 / 4), (24, 1 / 7), (200, 1 / 4)],
+    ids=["late backlog", "backlog with little time to spare", "backlog that times out"],
+)
+async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cluster, tasks, least_share):
     async def work(client):
         await asyncio.sleep(random.uniform(0, 2))
         while True:
@@ -132,7 +136,7 @@ async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cl
         await asyncio.sleep(15)
         assert all(each.cancel() for each in workers)
         await asyncio.wait(workers)
-    assert min(map(holders.count, (busy, other))) > len(holders) / 4
+    assert min(map(holders.count, (busy, other))) > len(holders) * least_share
 
 
 async def test_a_client_without_a_competitor_meets_timeouts_that_leave_no_time_to_yield(kvbus_cluster):
