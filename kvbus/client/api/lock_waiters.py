@@ -222,8 +222,9 @@ class WaitQueue:
             return max(halfway, turn.released_at + seconds)
         if not turn.waited_seconds:
             # The queue is assumed to keep the pace at which it has served the waiters ahead of this one.
-            step_seconds, waiters = waited_seconds / max(1, waiter.ahead), [*self._waiters] or [waiter]
-            spare_until = min(each.time_at(_USABLE_SHARE) - place * step_seconds for place, each in enumerate(waiters))
+            queue_seconds = max(0, len(self._waiters) - 1) * waited_seconds / max(1, waiter.ahead)
+            last = next(reversed(self._waiters), waiter)
+            spare_until = min(waiter.time_at(_USABLE_SHARE), last.time_at(_USABLE_SHARE) - queue_seconds)
             pauses = 1 + waited_seconds / turn.held_seconds
             seconds = min(seconds, (spare_until - turn.released_at) * _SPARE_SHARE / pauses)
         return min(max(halfway, turn.released_at + seconds), waiter.deadline)

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from kvbus import ClientError, LockLost, LockTimeout, lock_value
+from kvbus.client.api.lock_waiters import Waiter
 
 pytestmark = [
     pytest.mark.asyncio,
@@ -137,6 +138,22 @@ async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cl
         assert all(each.cancel() for each in workers)
         await asyncio.wait(workers)
     assert min(map(holders.count, (busy, other))) > len(holders) * least_share
+
+
+async def test_the_cost_of_a_permit_does_not_grow_with_the_number_of_waiters(kvbus_cluster, monkeypatch):
+    async def work():
+        async with new_lock(client, 10, timeout_ms=60_000):
+            await asyncio.sleep(1)
+
+    async def estimates_per_permit(waiters):
+        estimates.clear()
+        await asyncio.gather(*(work() for _ in range(waiters)))
+        return len(estimates) / waiters
+
+    estimates, time_at = [], Waiter.time_at
+    monkeypatch.setattr(Waiter, "time_at", lambda waiter, share: estimates.append(share) or time_at(waiter, share))
+    async with kvbus_cluster.async_client() as client:
+        assert 0 < await estimates_per_permit(200) < 2 * await estimates_per_permit(40)
 
 
 async def test_a_client_without_a_competitor_meets_timeouts_that_leave_no_time_to_yield(kvbus_cluster):
