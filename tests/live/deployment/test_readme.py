@@ -25,6 +25,8 @@ def steps(folder, port):
     """Return each kvbus command with its expected output. Only the directory and the ports differ from the page."""
     page = (CHECKOUT / "README.md").read_text(encoding="utf-8")
     text = "".join(re.findall(r"```console\n(.*?)```", page, re.DOTALL))
+    # The page omits the demo's long output.
+    text = re.sub(r"(\$ kvbus demo.*\n)", r"\1…\n", text)
     text = re.sub(r"(?<=127\.0\.0\.1:)74(\d\d)", lambda found: str(port + int(found[1])), text)
     text = text.replace("cluster up", f"cluster up --base-port {port}").replace("/tmp/kv", str(folder))
     return re.findall(r"^\$ kvbus (?!ui\b)(.*)\n((?:(?!\$).*\n)*)", text, re.MULTILINE)
