@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.errors import ClientError, ShuttingDown, UnknownKeyspace
 
 _CLAIM_SECONDS = 10.0
 """How long another cluster's claim on this node holds. Its members repeat their hellos every 2 s."""
@@ -83,6 +84,15 @@ class Acceptance:
         """
         self.is_removal_confirmed |= is_confirmed
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
+
+    def missing_keyspace_error(self, message: str) -> ClientError:
+        """Return the error for a request that names a keyspace which this node lacks.
+
+        A rejected node receives no new topology, so the other members may have the keyspace.
+        """
+        if self.rejected_reason:
+            return ShuttingDown(f"{self.rejected_reason}; try another node")
+        return UnknownKeyspace(message)
 
     def has_met(self, nodes: NodeMask) -> bool:
         """Return whether each peer among ``nodes`` has accepted this node since it started."""

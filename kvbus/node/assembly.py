@@ -308,6 +308,7 @@ def _watches(context: ModeContext, registry: ModeRegistry) -> WatchHandler:
         changes=context.changes,
         leaders=registry.leaders,
         capabilities=registry.capabilities,
+        missing_keyspace_error=context.links.missing_keyspace_error,
     )
 
 
@@ -508,7 +509,7 @@ def assemble(
         watch_relay=_watch_relay(context, feature_gate, registry),
         serves_digests=config.faults_enabled,
     )
-    parser = RequestParser(registry.served_keyspaces, config.limits, wait_queue)
+    parser = RequestParser(registry.served_keyspaces, config.limits, wait_queue, context.links.missing_keyspace_error)
     return Assembly(
         node=node,
         request_queue=RequestQueue(parser, context.pacer.incoming, metrics, tick_cost),

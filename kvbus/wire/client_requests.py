@@ -58,9 +58,14 @@ class RequestParser:
     """
 
     def __init__(
-        self, keyspaces: dict[str, ServedKeyspace], limits: Limits, wait_queue: PerKeyWaitQueue | None = None
+        self,
+        keyspaces: dict[str, ServedKeyspace],
+        limits: Limits,
+        wait_queue: PerKeyWaitQueue | None = None,
+        missing_keyspace_error: Callable[[str], ClientError] = UnknownKeyspace,
     ) -> None:
         self.keyspaces = keyspaces
+        self._missing_keyspace_error = missing_keyspace_error
         self._limits = limits
         self._checked_bytes = min(LARGE_BYTES, limits.request_bytes)
         self._wait_queue = wait_queue
@@ -416,7 +421,8 @@ class RequestParser:
             name = request_fields.text(fields, "ks")
         keyspace = self.keyspaces.get(name)
         if keyspace is None:
-            raise UnknownKeyspace(f"no keyspace {request_fields.clipped(name)}; there are: {', '.join(self.keyspaces)}")
+            names = ", ".join(self.keyspaces)
+            raise self._missing_keyspace_error(f"no keyspace {request_fields.clipped(name)}; there are: {names}")
         if KIND_OF[op] not in keyspace.operations:
             hint = OPERATIONS[op].unsupported_hint + " --typed" * (op == TXN and keyspace.typed)
             instead = f": {hint}" if hint else ""

@@ -1,12 +1,15 @@
 """The errors of a former member and of a corrupt CP replica name the actual cause and a safe remedy."""
 
+import pytest
+
 from kvbus.core.keyspace import Keyspace
+from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import Gets
 from tests.sim.disk_faults import Damaged
-from tests.sim.membership import end_moves, world_of
-from tests.sim.node_requests import ask, refusal
+from tests.sim.membership import changed_before, end_moves, world_of
+from tests.sim.node_requests import ask, order, refusal
 
 
 def test_former_member_reports_that_it_has_left():
@@ -17,6 +20,28 @@ def test_former_member_reports_that_it_has_left():
     reason = "this node is no longer a member of the cluster"
     assert refusal(ask(world, "n2", "get", key=b"k")) == ("shutting_down", f"{reason}; try another node")
     assert world.processes["n2"].node.unready_reasons()["not_accepted"] == reason
+
+
+@pytest.mark.parametrize("absence", ["removed", "emptied"])
+def test_rejected_node_does_not_deny_a_keyspace_that_it_has_missed(absence):
+    world = changed_before(4, 0)
+    world.partition("n4 | n1,n2,n3")
+    world.timeline.run(3)
+    if absence == "removed":
+        order(world, "n1", "leave", name="n4", lost=True)
+        end_moves(world)
+    order(world, "n1", "keyspace", name="orders", mode="ap")
+    if absence == "removed":
+        world.heal()
+    else:
+        world.kill("n4")
+        world.processes["n4"].disk = MemoryDisk()
+        world.start("n4")
+    world.timeline.run(5)
+    assert "orders" not in world.processes["n4"].node.keyspaces
+    for op, fields in {"get": {"key": b"k"}, "put": {"key": b"k", "value": b"v"}, "scan": {}, "watch": {}}.items():
+        assert refusal(ask(world, "n4", op, ks="orders", **fields))[0] == "shutting_down", op
+        assert refusal(ask(world, "n1", op, ks="odrers", **fields))[0] == "unknown_keyspace", op
 
 
 def test_corrupt_cp_read_does_not_advise_discarding_what_may_be_the_last_replica():
