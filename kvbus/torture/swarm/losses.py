@@ -74,6 +74,8 @@ class Losses:
         self._lost_in: dict[NodeIndex, int] = {}
         # The evidence of the nodes that were rebuilt although they have lost nothing.
         self._false_alarms: dict[str, str] = {}
+        # Maps each node that no peer has welcomed yet to the incarnations of all nodes when it was first seen so.
+        self._before_welcome: dict[Process, dict[Process, int]] = {}
         self.unaware: set[str] = set()
         self.must_meet: set[str] = set()
         self.displaced: dict[str, None] = {}
@@ -87,6 +89,7 @@ class Losses:
 
     def poll(self) -> None:
         """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
+        self._record_restarts_before_welcome()
         self._record_power_failures_and_rebuilds()
         for name in self._world.members():
             process = self._world.processes.get(name)
@@ -130,6 +133,21 @@ class Losses:
         if cut_at - tracker.synced_at >= process.config.tombstone_grace_seconds:
             self.ap_deletes_after = max(self.ap_deletes_after, cut_at)
         self._unrepaired_cuts[name] = cut_at
+
+    def _record_restarts_before_welcome(self) -> None:
+        """Allow one rebuild of a new node if both it and another node have restarted before its first welcome.
+
+        The other node has forgotten that the new one could not respond, so it must assume a restored image.
+        """
+        running = [each for each in self._world.processes.values() if each.is_up]
+        incarnations = {each: each.directory.identity.incarnation for each in running}
+        for process in running:
+            if not process.directory.identity.joined:
+                self._before_welcome.setdefault(process, incarnations)
+            elif before := self._before_welcome.pop(process, None):
+                restarted = [each for each in running if incarnations[each] != before.get(each)]
+                if process in restarted and len(restarted) > 1:
+                    self._lost_in.setdefault(process.index, before[process])
 
     def _record_power_failures_and_rebuilds(self) -> None:
         self._unrepaired_cuts = {name: at for name, at in self._unrepaired_cuts.items() if not self.have_caught_up(at)}
