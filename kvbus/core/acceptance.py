@@ -88,9 +88,10 @@ class Acceptance:
     def missing_keyspace_error(self, message: str) -> ClientError:
         """Return the error for a request that names a keyspace which this node lacks.
 
-        A rejected node receives no new topology, so the other members may have the keyspace.
+        A removed or refused node receives no new topology, so the other members may have the keyspace. A node that has
+        merely met no peer yet does deny it, because programs then create their keyspace in a new cluster.
         """
-        if self.rejected_reason:
+        if self._has_left or self.is_refused:
             return ShuttingDown(f"{self.rejected_reason}; try another node")
         return UnknownKeyspace(message)
 

@@ -308,7 +308,6 @@ def _watches(context: ModeContext, registry: ModeRegistry) -> WatchHandler:
         changes=context.changes,
         leaders=registry.leaders,
         capabilities=registry.capabilities,
-        missing_keyspace_error=context.links.missing_keyspace_error,
     )
 
 

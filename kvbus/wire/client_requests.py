@@ -53,6 +53,8 @@ class RequestParser:
 
     ``refused`` holds the calls that were rejected before they reached the node. ``wait_queue`` queues an operation
     while the same client has an earlier operation in flight on the same key. If it is None, no operation waits.
+    ``missing_keyspace_error`` makes the error for an unknown keyspace. Only the parser for clients needs its own,
+    because a rejected node has no peers that could forward requests.
 
     The caller sets ``now`` to the monotonic time before it adds requests, because their latency is measured from then.
     """

@@ -72,9 +72,7 @@ class WatchHandler:
         changes: ChangeLog,
         leaders: Callable[[Keyspace], Mapping[int, NodeIndex] | None],
         capabilities: Mapping[str, Capabilities] = BUILT_IN,
-        missing_keyspace_error: Callable[[str], ClientError] = UnknownKeyspace,
     ) -> None:
-        self._missing_keyspace_error = missing_keyspace_error
         self._capabilities = capabilities
         self._me, self._incarnation = me, incarnation
         self._topology = topology
@@ -112,7 +110,7 @@ class WatchHandler:
         fields = request.fields
         keyspace = self._keyspaces.get(cast("str", fields.get("ks", DEFAULT_KEYSPACE)))
         if keyspace is None:
-            raise self._missing_keyspace_error(f"no such keyspace; there are: {', '.join(self._keyspaces)}")
+            raise UnknownKeyspace(f"no such keyspace; there are: {', '.join(self._keyspaces)}")
         if WATCH not in self._operations[keyspace.mode]:
             raise Unsupported(f"keyspaces of mode {keyspace.mode} cannot be watched")
         _check_placement(keyspace, fields.get("placement"))

@@ -1,9 +1,6 @@
 """The errors of a former member and of a corrupt CP replica name the actual cause and a safe remedy."""
 
-import pytest
-
 from kvbus.core.keyspace import Keyspace
-from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import Gets
@@ -22,26 +19,27 @@ def test_former_member_reports_that_it_has_left():
     assert world.processes["n2"].node.unready_reasons()["not_accepted"] == reason
 
 
-@pytest.mark.parametrize("absence", ["removed", "emptied"])
-def test_rejected_node_does_not_deny_a_keyspace_that_it_has_missed(absence):
+def test_removed_node_does_not_deny_a_keyspace_that_it_has_missed():
     world = changed_before(4, 0)
     world.partition("n4 | n1,n2,n3")
     world.timeline.run(3)
-    if absence == "removed":
-        order(world, "n1", "leave", name="n4", lost=True)
-        end_moves(world)
+    order(world, "n1", "leave", name="n4", lost=True)
+    end_moves(world)
     order(world, "n1", "keyspace", name="orders", mode="ap")
-    if absence == "removed":
-        world.heal()
-    else:
-        world.kill("n4")
-        world.processes["n4"].disk = MemoryDisk()
-        world.start("n4")
+    world.heal()
     world.timeline.run(5)
     assert "orders" not in world.processes["n4"].node.keyspaces
-    for op, fields in {"get": {"key": b"k"}, "put": {"key": b"k", "value": b"v"}, "scan": {}, "watch": {}}.items():
+    for op, fields in {"get": {"key": b"k"}, "put": {"key": b"k", "value": b"v"}, "scan": {}}.items():
         assert refusal(ask(world, "n4", op, ks="orders", **fields))[0] == "shutting_down", op
-        assert refusal(ask(world, "n1", op, ks="odrers", **fields))[0] == "unknown_keyspace", op
+        assert refusal(ask(world, "n1", op, ks="absent", **fields))[0] == "unknown_keyspace", op
+
+
+def test_founder_that_waits_for_its_peers_denies_a_keyspace_so_that_a_program_creates_it():
+    world = World(3)
+    for name in ("n2", "n3"):
+        world.kill(name)
+    assert refusal(ask(world, "n1", "get", key=b"k"))[0] == "shutting_down"
+    assert refusal(ask(world, "n1", "get", ks="orders", key=b"k"))[0] == "unknown_keyspace"
 
 
 def test_corrupt_cp_read_does_not_advise_discarding_what_may_be_the_last_replica():
