@@ -135,9 +135,9 @@ class Losses:
         self._unrepaired_cuts[name] = cut_at
 
     def _record_restarts_before_welcome(self) -> None:
-        """Allow one rebuild of a new node if both it and another node have restarted before its first welcome.
+        """Allow one rebuild of a new node if a peer requests it after both have restarted before its first welcome.
 
-        The other node has forgotten that the new one could not respond, so it must assume a restored image.
+        The peer has forgotten that the new one could not respond, so it must assume a restored image.
         """
         running = [each for each in self._world.processes.values() if each.is_up]
         incarnations = {each: each.directory.identity.incarnation for each in running}
@@ -146,7 +146,8 @@ class Losses:
                 self._before_welcome.setdefault(process, incarnations)
             elif before := self._before_welcome.pop(process, None):
                 restarted = [each for each in running if incarnations[each] != before.get(each)]
-                if process in restarted and len(restarted) > 1:
+                hello = process.assembly.handshake.local_hello
+                if process in restarted and any(each.assembly.handshake.needs_rebuild(hello) for each in restarted):
                     self._lost_in.setdefault(process.index, before[process])
 
     def _record_power_failures_and_rebuilds(self) -> None:
