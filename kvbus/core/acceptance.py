@@ -88,8 +88,8 @@ class Acceptance:
     def missing_keyspace_error(self, message: str) -> ClientError:
         """Return the error for a request that names a keyspace which this node lacks.
 
-        A removed or refused node receives no new topology, so the other members may have the keyspace. A node that has
-        merely met no peer yet does deny it, because programs then create their keyspace in a new cluster.
+        A removed or refused node receives no new topology, so the other members may have the keyspace. A node that is
+        waiting for its first peer returns ``UnknownKeyspace``, because programs create their keyspace on that error.
         """
         if self._has_left or self.is_refused:
             return ShuttingDown(f"{self.rejected_reason}; try another node")

@@ -137,7 +137,7 @@ class Losses:
     def _record_restarts_before_welcome(self) -> None:
         """Allow one rebuild of a new node if a peer requests it after both have restarted before its first welcome.
 
-        The peer has forgotten that the new one could not respond, so it must assume a restored image.
+        The peer has forgotten that the new node could not respond, so it must assume a restored image.
         """
         running = [each for each in self._world.processes.values() if each.is_up]
         incarnations = {each: each.directory.identity.incarnation for each in running}
