@@ -1,9 +1,10 @@
 """The record of the released interfaces, and its comparison with the code.
 
 Each line of ``interface.txt`` is either a Python name, with its parameters if it can be called, or one of the facts of
-``interface_facts.py``. A line is never removed. For a new release, ``python -m tests.tidy.interface`` adds the current
-facts, the names that the API reference lists and those of ``kvbus.contrib``. The comparison imports the code, because a
-static tool such as griffe misses the aliases and the attributes that are assigned in a tuple.
+``interface_facts.py``. A line may be broken only if it ends with `` # `` and the title of a breaking change in the
+changelog. For a new release, ``python -m tests.tidy.interface`` removes those lines, and adds the current facts, the
+names that the API reference lists and those of ``kvbus.contrib``. The comparison imports the code, because a static
+tool such as griffe misses the aliases and the attributes that are assigned in a tuple.
 """
 
 import ast
@@ -17,6 +18,7 @@ from textwrap import dedent
 from typing import is_typeddict
 
 import kvbus
+from tests.tidy.changelog import listed_breaks
 from tests.tidy.interface_facts import FACTS, facts
 
 RECORD = Path(__file__).with_suffix(".txt")
@@ -35,7 +37,13 @@ _RECEIVED = ("kvbus.ports.disk", "kvbus.ports.worker")
 
 
 def recorded():
-    return RECORD.read_text(encoding="utf-8").splitlines()[1:]
+    """Return the lines of the record that must still hold."""
+    return promised(RECORD.read_text(encoding="utf-8").splitlines()[1:], listed_breaks())
+
+
+def promised(lines, titles):
+    """Return the ``lines`` without their notes, except those whose note is among the ``titles`` of listed breaks."""
+    return [line for line, _, title in (each.partition(" # ") for each in lines) if title not in titles]
 
 
 def documented():

@@ -14,12 +14,28 @@ from kvbus.contrib import opentelemetry
 from kvbus.gateway.metrics import Metrics
 from kvbus.ports import Links, Mode
 from kvbus.testing import plugin
-from tests.tidy.interface import HEADING, RECORD, breaks, documented, recorded
+from tests.live.releases.reasons import Break
+from tests.tidy.changelog import listed_breaks
+from tests.tidy.interface import HEADING, RECORD, breaks, documented, promised, recorded
 from tests.tidy.tree import imports, sources
 
 
 def test_released_interface_is_kept():
     assert breaks(recorded()) == []
+
+
+def test_only_a_break_with_an_upgrade_step_in_the_changelog_excuses_a_line():
+    titles = listed_breaks(
+        "### Breaking changes\n\n- **Listed.** It is gone. Upgrade: Do without.\n- **No step.** It is gone.\n\n"
+        "### Added\n\n- **No break.** It is new. Upgrade: Use it.\n"
+    )
+    lines = ["kvbus:a # Listed", "kvbus:b # No step", "kvbus:c # No break", "kvbus:d"]
+    assert breaks(promised(lines, titles)) == [f"kvbus:{name} is missing" for name in "bcd"]
+
+
+def test_only_a_listed_break_explains_a_difference_from_a_release():
+    assert Break("get", "1", "2", listed_breaks()[0]).explains("get", "1", "2")
+    assert not Break("get", "1", "2", "An unlisted change").explains("get", "1", "2")
 
 
 def test_record_includes_the_current_version():

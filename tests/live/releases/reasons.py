@@ -1,10 +1,12 @@
 """The reasons for which a row of the table or of the concurrent programs may differ from an earlier release.
 
-Only a wrong result may be corrected, and only a refused call may begin to work. A new reason must say which it is.
+A wrong result may be corrected, and a refused call may begin to work. Any other difference needs a ``Break``.
 """
 
 import re
 from typing import NamedTuple
+
+from tests.tidy.changelog import listed_breaks
 
 
 class Reason(NamedTuple):
@@ -17,6 +19,13 @@ class Reason(NamedTuple):
 
     def explains(self, row, before, now):
         return all(map(re.match, self[:3], (row, before, now)))
+
+
+class Break(Reason):
+    """A difference whose ``text`` is the title of a breaking change in the changelog."""
+
+    def explains(self, row, before, now):
+        return super().explains(row, before, now) and self.text in listed_breaks()
 
 
 _REFUSED = "raises InvalidValue"
@@ -80,9 +89,15 @@ _SINCE_0_9 = [
     Reason("cancelled waiters", "none is served", "some are served", "Each cancelled waiter undid its write."),
     Reason("restart of the only owner", "several fail", "all succeed", "The witness kept the lead of Raft groups."),
 ]
+_SINCE_0_10 = []
 
-REASONS = {"2453fcea": _SINCE_0_7 + _SINCE_BOTH, "7a5964f4": _SINCE_0_8 + _SINCE_BOTH, "6380b92f": _SINCE_0_9}
-"""The reasons by the commit of each release, which are 0.7.0, 0.8.0 and 0.9.0."""
+REASONS = {
+    "2453fcea": _SINCE_0_7 + _SINCE_BOTH + _SINCE_0_10,
+    "7a5964f4": _SINCE_0_8 + _SINCE_BOTH + _SINCE_0_10,
+    "6380b92f": _SINCE_0_9 + _SINCE_0_10,
+    "7fd54223": _SINCE_0_10,
+}
+"""The reasons by the commit of each release, which are 0.7.0, 0.8.0, 0.9.0 and 0.10.0."""
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
 
 
