@@ -51,12 +51,15 @@ class ReplicaSet(NamedTuple):
 
     def without(self, node: NodeIndex) -> ReplicaSet:
         """Return the other replicas."""
-        others = ~(1 << node)
+        return self.among(~(1 << node))
+
+    def among(self, nodes: NodeMask) -> ReplicaSet:
+        """Return the replicas that are in ``nodes``."""
         return ReplicaSet(
-            tuple(each for each in self.nodes if each != node),
-            self.mask & others,
-            {dc: mask & others for dc, mask in self.dc_masks.items()},
-            self.fallbacks & others,
+            tuple(each for each in self.nodes if nodes >> each & 1),
+            self.mask & nodes,
+            {dc: mask & nodes for dc, mask in self.dc_masks.items()},
+            self.fallbacks & nodes,
             self.epoch,
         )
 
@@ -83,6 +86,11 @@ class Requirement(NamedTuple):
     def needed(self) -> int:
         """The total number of responses that the clauses need. The clauses have no node in common."""
         return sum(count for _, count in self.clauses)
+
+    @property
+    def counted(self) -> NodeMask:
+        """The nodes whose responses count."""
+        return sum(mask for mask, _ in self.clauses)
 
     def refusal(self, alive: NodeMask) -> ClientError | None:
         """Return a ``NoQuorum`` error if the operation must be rejected, and None otherwise.
@@ -141,7 +149,7 @@ def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tu
     """Return the clauses of ``target``, which is a keyspace's R or W.
 
     ``target`` is a consistency level or a number. A number is capped at the replica count. If the key has no replica in
-    the coordinator's data centre, a ``local_`` level applies to all replicas instead.
+    ``local_dc``, a ``local_`` level applies to all replicas instead.
     """
     if isinstance(target, int):
         return ((replicas.mask, min(target, len(replicas.nodes))),)
@@ -181,7 +189,7 @@ def requirement(
         default: The keyspace's R or W, which applies if the request specifies no quorum.
         is_default_strict: Whether ``default`` is a strict quorum and not a best-effort one.
         replicas: The key's replicas.
-        local_dc: The coordinator's data centre.
+        local_dc: The data centre of the node that has received the request from the client.
 
     Raises:
         BadRequest: ``level`` is unknown or is combined with a numeric quorum.

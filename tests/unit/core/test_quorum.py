@@ -93,3 +93,14 @@ def test_only_unsatisfiable_quorums_are_rejected(
     refused = resolved(**options).refusal(alive)
     assert (refused.details if refused else None) == details
     assert refused is None or refused.definite
+
+
+@pytest.mark.parametrize(("level", "counted"), [("local_one", DC1), ("local_quorum", DC1), ("each_quorum", DC1 | DC2)])
+def test_level_counts_the_nodes_of_all_its_clauses(level: str, counted: int) -> None:
+    assert resolved(level=level).counted == counted
+
+
+def test_subset_of_the_replicas_keeps_their_data_centres_and_the_epoch() -> None:
+    replicas = SIX._replace(dc_masks={"dc1": DC1, "dc2": 0b001000}, fallbacks=0b110000, epoch=7)
+    assert replicas.among(0b010110) == ReplicaSet((1, 2, 4), 0b010110, {"dc1": 0b110, "dc2": 0}, 0b010000, 7)
+    assert replicas.without(NodeIndex(0)) == replicas.among(0b111110)

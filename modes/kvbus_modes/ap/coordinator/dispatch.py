@@ -12,7 +12,7 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace, keyspace_dropped, space_of_key
 from kvbus.core.locator import Located, Locator
 from kvbus.core.quorum import ReplicaSet, Requirement, requirement
-from kvbus.core.request import DEFAULT_OPTIONS, Options, PeerOrigin, RequestColumns, ScanRequest
+from kvbus.core.request import DEFAULT_OPTIONS, PeerOrigin, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.typed.writes import TOUCH
 from kvbus.core.types import BatchId, NodeIndex
@@ -142,7 +142,14 @@ class Coordinator:
         self.scans.check_deadlines(now, wall_ms, out)
         self.forwarder.check_deadlines(now, out)
 
-    def _resolve_quorum(self, is_read: bool, options: Options, keyspace: Keyspace, replicas: ReplicaSet) -> Requirement:
+    def _resolve_quorum(
+        self, is_read: bool, columns: RequestColumns, keyspace: Keyspace, replicas: ReplicaSet
+    ) -> Requirement:
+        """Return the quorum. A ``local_`` level is counted in the data centre that has received the client's request.
+
+        A forwarded request is a batch of its own and always names its deadline, so its quorum is never cached.
+        """
+        options, origin = columns.options, columns.calls[0].origin
         return requirement(
             requested=options.r if is_read else options.w,
             primaries=options.pr if is_read else options.pw,
@@ -150,7 +157,7 @@ class Coordinator:
             default=keyspace.r if is_read else keyspace.w,
             is_default_strict=keyspace.availability == "quorum",
             replicas=replicas,
-            local_dc=self._links.dc,
+            local_dc=self._topology.members[origin.peer].dc if isinstance(origin, PeerOrigin) else self._links.dc,
         )
 
     def start(self, columns: RequestColumns, now: float, wall_ms: int, out: Effects) -> None:
@@ -184,7 +191,7 @@ class Coordinator:
                 stale = StaleEpoch(
                     "forwarded to a node that is not a replica of the key", details={"epoch": self._ownership.epoch}
                 )
-                self._forward(located, stale, now, out)
+                self._forward(located, quorum, stale, now, out)
 
     def _route(
         self, located: Located, keyspace: Keyspace, is_read: bool, now: float, out: Effects
@@ -199,7 +206,7 @@ class Coordinator:
         alive = links.reachable() if is_read else links.writable()
         responsive = links.readable(now) if is_read else links.responsive(now)
         try:
-            quorum = self._resolve_quorum(is_read, columns.options, keyspace, replicas)
+            quorum = self._resolve_quorum(is_read, columns, keyspace, replicas)
         except ClientError as error:
             self.replies.fail(columns, error, out)
             return None
@@ -244,7 +251,7 @@ class Coordinator:
             columns = columns.select(range(capacity))
         return columns
 
-    def _forward_corrupt(self, located: Located, now: float, out: Effects) -> None:
+    def _forward_corrupt(self, located: Located, quorum: Requirement, now: float, out: Effects) -> None:
         """Forward writes to another replica, because the local records are corrupt and their repair has failed."""
         others = located.replicas.without(self._me)
         missing = self._topology.names(others.mask & ~self._links.responsive(now))
@@ -253,11 +260,11 @@ class Coordinator:
             f"(missing: {', '.join(missing) or 'none'}); use another node, or bring the missing nodes back online"
         )
         if others.mask & self._links.reachable():
-            self._forward(Located(others, located.columns, located.engine_keys), error, now, out)
+            self._forward(Located(others, located.columns, located.engine_keys), quorum, error, now, out)
         else:
             self.replies.fail(located.columns, error, out)
 
-    def _forward(self, located: Located, refusal: ClientError, now: float, out: Effects) -> None:
+    def _forward(self, located: Located, quorum: Requirement, refusal: ClientError, now: float, out: Effects) -> None:
         """Forward clients' operations to a replica. Operations that a peer already forwarded fail with ``refusal``."""
         columns = located.columns
         from_clients = [i for i, call in enumerate(columns.calls) if not isinstance(call.origin, PeerOrigin)]
@@ -265,8 +272,16 @@ class Coordinator:
             from_peers = [i for i, call in enumerate(columns.calls) if isinstance(call.origin, PeerOrigin)]
             self.replies.fail(columns.select(from_peers), refusal, out)
             columns = columns.select(from_clients)
+        replicas = located.replicas
+        if (counted := quorum.counted) & replicas.owners != replicas.owners:
+            # The level is local. It has a remote coordinator only if it is best-effort and no local replica responds.
+            if counted & replicas.mask & self._links.responsive(now):
+                replicas = replicas.among(counted)
+            elif quorum.is_strict:
+                self.replies.fail(columns, _no_local_replica(quorum), out)
+                return
         parts = [*split_requests(columns, self._limits)]
-        self.forwarder.start(located.replicas, space_of_key(located.engine_keys[0]), parts, now, out)
+        self.forwarder.start(replicas, space_of_key(located.engine_keys[0]), parts, now, out)
 
     def start_scan(self, scan: ScanRequest, now: float, out: Effects) -> None:
         keyspace = self._keyspaces[scan.keyspace]
@@ -274,7 +289,7 @@ class Coordinator:
         columns.calls, columns.slots, columns.keys = [scan.call], [0], [b""]
         if self._admit(columns, now, out) is None:
             return
-        resolve = partial(self._resolve_quorum, True, scan.options, keyspace)
+        resolve = partial(self._resolve_quorum, True, columns, keyspace)
         try:
             self.scans.start(scan, columns, keyspace, resolve, now)
         except ClientError as error:
@@ -317,6 +332,13 @@ class Coordinator:
             return False
         masks = [part.replicas.mask for part in self._locators[columns.keyspace].locate(columns)]
         return any(mask & bad and 2 * (mask & good).bit_count() <= mask.bit_count() for mask in masks)
+
+
+def _no_local_replica(quorum: Requirement) -> NoQuorum:
+    return NoQuorum(
+        "no replica in this data centre responds; the write was not applied; retry, or use another data centre",
+        details={"required": quorum.needed, "alive": 0},
+    )
 
 
 def _served_keyspace(keyspace: Keyspace, limits: Limits) -> ServedKeyspace:

@@ -91,7 +91,7 @@ class WriteCoordinator:
         *,
         hints: Hints,
         relays: Relays,
-        forward_corrupt: Callable[[Located, float, Effects], None],
+        forward_corrupt: Callable[[Located, Requirement, float, Effects], None],
         sibling_cap: int,
     ) -> None:
         self._replica = local.replica
@@ -185,7 +185,7 @@ class WriteCoordinator:
     ) -> None:
         _reduce_deadline(located.columns, now - started)
         if corrupt_elsewhere is None:
-            self._forward_corrupt(located, now, out)
+            self._forward_corrupt(located, requirement, now, out)
             return
         columns, rest = located.columns, list[int]()
         for index, key in enumerate(located.engine_keys):
