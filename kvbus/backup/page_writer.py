@@ -29,6 +29,7 @@ from kvbus.errors import (
     Unsupported,
 )
 
+DEGRADED_ADVICE = "start the members that are down, or run kvbus accept-loss if kvbus check reports lost data"
 _BACKOFF_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
 # UnknownKeyspace is retried, because a new keyspace takes time to reach every node. The restore waits for the members
 # that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
@@ -224,7 +225,7 @@ async def with_retries(
             if not isinstance(outcome, BaseException):
                 replies[index] = outcome
                 if outcome.degraded:
-                    failed[index] = NoQuorum("too few replicas are reachable; start the members that are down")
+                    failed[index] = NoQuorum(f"too few replicas answered or had their data; {DEGRADED_ADVICE}")
             elif not isinstance(outcome, ClientError):
                 raise outcome
             elif on_limit is not None and isinstance(outcome, TooLarge | TooManySiblings):

@@ -18,7 +18,7 @@ from time import monotonic
 from kvbus.backup.driver import Driver
 from kvbus.backup.extra_keys import ExtraKeys
 from kvbus.backup.manifest import Manifest, StoredPage
-from kvbus.backup.page_writer import BulkClient, Counts, PageWriter, local_ms, with_retries
+from kvbus.backup.page_writer import DEGRADED_ADVICE, BulkClient, Counts, PageWriter, local_ms, with_retries
 from kvbus.backup.repository import Repository
 from kvbus.backup.survey import Survey
 from kvbus.backup.targets import (
@@ -261,9 +261,7 @@ class Restore:
                         "or --into to use a new keyspace"
                     )
             if entries.degraded:
-                raise NoQuorum(
-                    f"too few replicas answered to show that {name} is empty; start the members that are down"
-                )
+                raise NoQuorum(f"too few replicas could show that {name} is empty; {DEGRADED_ADVICE}")
 
     def _report_settings(self, target: Target, survey: Survey) -> None:
         """Report settings that will differ from those in the backup, and quorums that may have become too small."""

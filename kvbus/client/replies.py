@@ -70,7 +70,7 @@ class GetReply(NamedTuple):
         values: The key's values. The list is empty if the key does not exist and has several items if the key has
             siblings.
         ctx: The causal context that records all versions that were read, including deletions.
-        degraded: Whether fewer replicas than the configured R responded.
+        degraded: Whether fewer replicas than the configured R responded, or the key's partition is recorded as lost.
         acks: The number of replicas that responded to a degraded read.
         receipt: The reply's consistency guarantee, if it was requested.
         explain: The path that the request took through the cluster, if it was requested.

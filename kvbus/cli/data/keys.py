@@ -149,7 +149,7 @@ def _list_deletions(connection: ClusterConnection, prefix: str, output: Output) 
         say(label)
     print_stderr(f"dry run: {len(keys)} key{'' if len(keys) == 1 else 's'} in {ks} would be deleted")
     if entries.degraded:
-        print_stderr("degraded: too few replicas answered, so the list may be incomplete")
+        print_stderr("degraded: too few replicas answered or had their data, so the list may be incomplete")
 
 
 def _delete_all(connection: ClusterConnection, prefix: str, options: WriteOptions, output: Output) -> None:
@@ -159,7 +159,7 @@ def _delete_all(connection: ClusterConnection, prefix: str, options: WriteOption
         return
     say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
     if count.degraded:
-        print_stderr("degraded: too few replicas answered, so keys may remain; repeat the command later")
+        print_stderr("degraded: too few replicas answered or had their data, so keys may remain; retry later")
 
 
 def get(
@@ -449,11 +449,12 @@ def _print_reply_details(connection: ClusterConnection, reply: PutReply | GetRep
 
     With ``--debug``, also print the causal context and the writes that it records.
     """
+    from kvbus.client import GetReply
+
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
-        print_stderr(
-            f"degraded: {replicas} {action}, but too few of the key's owners responded to meet the keyspace's quorum"
-        )
+        cause = "or had their data" if isinstance(reply, GetReply) else "to meet the keyspace's quorum"
+        print_stderr(f"degraded: {replicas} {action}, but too few of the key's owners responded {cause}")
     if reply.receipt is not None:
         receipt = reply.receipt
         names = ", ".join(cast("Sequence[str]", receipt.get("replicas", ())))

@@ -113,7 +113,7 @@ def scan(
     more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
     print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
     if entries.degraded:
-        print_stderr("degraded: too few replicas answered, so the list may be incomplete")
+        print_stderr("degraded: too few replicas answered or had their data, so the list may be incomplete")
 
 
 def _print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:

@@ -109,7 +109,7 @@ def dump(
                 raise typer.Exit(EXIT_NOT_FOUND)
         print_stderr(f"{count:,} key{'s' * (count != 1)} of {names} written in {monotonic() - started_at:.1f} s")
     if is_degraded:
-        print_stderr("degraded: too few replicas answered, so the dump may be incomplete")
+        print_stderr("degraded: too few replicas answered or had their data, so the dump may be incomplete")
         raise typer.Exit(EXIT_ERROR)
 
 

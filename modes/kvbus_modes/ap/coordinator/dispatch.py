@@ -101,7 +101,9 @@ class Coordinator:
             sibling_cap=context.limits.siblings,
         )
         explainer = Explainer(context.me, topology, self.replies.guarantee)
-        self.reads = ReadCoordinator(local, env, explain=explainer.explain, on_touch_read=self._write_touched)
+        self.reads = ReadCoordinator(
+            local, env, topology=topology, explain=explainer.explain, on_touch_read=self._write_touched
+        )
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
         self._awaits_time = context.awaits_time
         self.forwarder = Forwarder(env, topology)

@@ -18,10 +18,11 @@ from functools import partial
 from typing import Final
 
 from kvbus.core.columns import pack_column, pack_full_column
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
+from kvbus.core.topology import Topology
 from kvbus.core.topology.features import DIGEST_READS
 from kvbus.core.types import BatchId, NodeIndex, NodeMask
 from kvbus.errors import (
@@ -169,7 +170,10 @@ It receives the batch, the merged records, the monotonic time and the wall-clock
 class ReadCoordinator:
     """All read batches that this node coordinates."""
 
-    def __init__(self, local: LocalData, env: BatchEnv, *, explain: Explain, on_touch_read: OnTouchRead) -> None:
+    def __init__(
+        self, local: LocalData, env: BatchEnv, *, topology: Topology, explain: Explain, on_touch_read: OnTouchRead
+    ) -> None:
+        self._topology = topology
         self._replica = local.replica
         self._corruption_repairer = local.corruption_repairer
         self._links = env.links
@@ -429,6 +433,9 @@ class ReadCoordinator:
             self._split_unread(batch, len(records), is_full, out)
         if batch.replicas.fallbacks and not includes_owner(batch.replicas, batch.answered) and None in records:
             records = self._fail_unknown_keys(batch, records, out)
+        if self._topology.state.losses.partitions:
+            for call, key in zip(batch.columns.calls, batch.keys, strict=True):
+                self._replies.mark_lost_data(batch, call, [partition_of_key(key)])
         if batch.columns.kind == "touch":
             self._on_touch_read(batch, records, now, wall_ms, out)
             return

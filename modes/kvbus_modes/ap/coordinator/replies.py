@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 
 from kvbus.core.keyspace import Keyspace
@@ -162,6 +162,11 @@ class Replies:
             if batch.columns.options.receipt:
                 call.note_receipt(receipt)
         return degraded
+
+    def mark_lost_data(self, batch: Batch, call: Call, partitions: Iterable[int]) -> None:
+        """Mark a read as degraded if one of its ``partitions`` is recorded as lost, however many replicas responded."""
+        if not self._topology.state.losses.partitions.isdisjoint(partitions):
+            call.note_degraded(batch.answered.bit_count())
 
     def _fail_slot(self, call: Call, slot: int, error: ClientError, out: Effects) -> None:
         if call.refuse(slot, error):

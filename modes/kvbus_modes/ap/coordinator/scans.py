@@ -370,6 +370,7 @@ class ScanCoordinator:
         """Add the keys up to the frontier to the page. Then queue the next run or send the page."""
         batch.release(self._links)
         self._replies.mark(batch, batch.keyspace, now)
+        self._replies.mark_lost_data(batch, batch.columns.calls[0], partitions_of(batch.start, batch.end))
         if batch.hedged and not batch.hedged & batch.answered:
             batch.hedge_seconds = 2 * (now - batch.run_started_at)
         responses = list(batch.responses.values())

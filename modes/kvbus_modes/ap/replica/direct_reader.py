@@ -44,8 +44,11 @@ class ApDirectReader:
         self, keyspace: Keyspace, engine_key: bytes, quorum: NodeMask, tick: Tick, out: Effects
     ) -> LocalRead | None:
         """Return the live values of the local record, if ``quorum`` consists of owners and satisfies R."""
-        topology = self._topology
-        replicas = topology.groups[topology.group_of[partition_of_key(engine_key)]]
+        topology, partition = self._topology, partition_of_key(engine_key)
+        if partition in topology.state.losses.partitions:
+            # Only a coordinator's reply can be marked as degraded.
+            return None
+        replicas = topology.groups[topology.group_of[partition]]
         for mask, count in target_clauses(keyspace.r, replicas, self._links.dc):
             if (quorum & mask).bit_count() < count:
                 return None
