@@ -1,4 +1,4 @@
-"""The Java client, whose JeroMQ speaks ZMTP 2.0 and whose Jackson writes maps of indefinite length."""
+"""The Java client, whose Jackson writes maps of indefinite length."""
 
 from __future__ import annotations
 

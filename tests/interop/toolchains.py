@@ -18,7 +18,7 @@ _LIBRARIES = ("libzmq", "libcbor")
 _JAVA_FOLDER = Path(__file__).parent / "java"
 _JARS = [
     Path(f"/usr/share/java/{name}.jar")
-    for name in ("jeromq", "jackson-core", "jackson-annotations", "jackson-databind", "jackson-dataformat-cbor")
+    for name in ("jzmq", "jackson-core", "jackson-annotations", "jackson-databind", "jackson-dataformat-cbor")
 ]
 _OLDEST_NODE = 18
 # This is below the test timeout, so that a hanging installation causes a skip instead of a failure.
@@ -78,7 +78,7 @@ def java_command(folder: Path) -> list[str]:
     """Compile the Java client into ``folder`` and return its command; skip where the JDK or a library is missing."""
     _need("javac", "default-jdk-headless")
     if not all(jar.exists() for jar in _JARS):
-        pytest.skip("install Debian's libjeromq-java, libjackson2-databind-java and libjackson2-dataformat-cbor")
+        pytest.skip("install Debian's libzmq-java, libjackson2-databind-java and libjackson2-dataformat-cbor")
     class_path = ":".join(map(str, [folder, *_JARS]))
     compile_it = ["javac", "-cp", class_path, "-d", str(folder), *map(str, _JAVA_FOLDER.glob("*.java"))]
     output_of(*compile_it)

@@ -11,27 +11,21 @@ monitor between receiving and replying, so a reply cannot reach a new client tha
 Descriptors are reused too. A connection may close, and a new connection may take its descriptor, before the node reads
 the old connection's first request. In a secured cluster, the serial number of the handshake distinguishes the two
 connections. Without credentials there is no such number, so the old connection counts as open until the new one closes.
-
-The messages of ZMTP 2.0 carry no descriptor, so the end of such a connection goes unnoticed. It counts as closed once
-it has been silent for so long that none of its requests can still be waiting. A later request gets a new name.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from itertools import count
-from time import monotonic
 
 import zmq
 
-from kvbus.core.request import MAX_DEADLINE_MS, ClientDetails, ClientOrigin
+from kvbus.core.request import ClientDetails, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.runtime.transport.authentication import HANDSHAKE_FAILED, Authenticator, handshake_serial
 from kvbus.runtime.transport.sockets import monitor_events, open_monitor, signal_poller
 from kvbus.wire.fragments import Reassembly
 
 _ACCEPTED, _DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
-_ZMTP2_SILENCE_SECONDS = MAX_DEADLINE_MS / 1000 + 60
 
 _Sender = bytes | str
 """How a message identifies its connection: by the ZAP user id in a secured cluster, otherwise by the routing id."""
@@ -66,8 +60,6 @@ class ClientConnections:
         self._closed_senders: list[_Sender] = []
         self._closed_descriptors: set[int] = set()
         self._unreported: list[bytes] = []
-        # The origin of each ZMTP 2.0 connection and the time of its latest message, with the oldest first.
-        self._zmtp2: OrderedDict[bytes, tuple[ClientOrigin, float]] = OrderedDict()
         self._serial = 0
         self._serial_at_close: dict[int, int] = {}
         self._monitor_signals = signal_poller(self.monitor)
@@ -126,23 +118,7 @@ class ClientConnections:
         self.monitor.close(0)
 
     def _plain_origin(self, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
-        return self._origins.get(routing_id) or (
-            self._zmtp2_origin(routing_id) if _is_zmtp2(frame) else self._register(routing_id, routing_id, frame)
-        )
-
-    def _zmtp2_origin(self, routing_id: bytes) -> ClientOrigin:
-        known, now = self._zmtp2.pop(routing_id, None), monotonic()
-        origin = self._new_origin("") if known is None else known[0]
-        self._zmtp2[routing_id], self.routes[origin.routing_id] = (origin, now), routing_id
-        while next(iter(self._zmtp2.values()))[1] < now - _ZMTP2_SILENCE_SECONDS:
-            _, (silent, _) = self._zmtp2.popitem(last=False)
-            del self.routes[silent.routing_id]
-            self.reassemblies.pop(silent.routing_id, None)
-            self._unreported.append(silent.routing_id)
-        return origin
-
-    def _new_origin(self, address: str) -> ClientOrigin:
-        return ClientOrigin(b"%d" % next(self._names), False, None, ClientDetails(address))
+        return self._origins.get(routing_id) or self._register(routing_id, routing_id, frame)
 
     def _secured_origin(self, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
         assert self._authenticator is not None
@@ -157,7 +133,8 @@ class ClientConnections:
     def _register(self, sender: _Sender, routing_id: bytes, frame: zmq.Frame) -> ClientOrigin:
         """Assign a name to a connection when its first message arrives."""
         self._read_monitor()
-        origin = self._origins[sender] = self._new_origin(_peer_address(frame))
+        details = ClientDetails(_peer_address(frame))
+        origin = self._origins[sender] = ClientOrigin(b"%d" % next(self._names), False, None, details)
         descriptor = _source_descriptor(frame)
         if descriptor is None or self._has_closed(sender, descriptor):
             self._closed_senders.append(sender)
@@ -189,15 +166,6 @@ class ClientConnections:
             del self.routes[name]
             self._unreported.append(name)
             self._closed_senders.append(sender)
-
-
-def _is_zmtp2(frame: zmq.Frame) -> bool:
-    """Return whether a frame arrived over ZMTP 2.0. Every later handshake has the property ``Socket-Type``."""
-    try:
-        frame.get("Socket-Type")
-    except zmq.ZMQError:
-        return True
-    return False
 
 
 def _peer_address(frame: zmq.Frame) -> str:

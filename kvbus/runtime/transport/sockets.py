@@ -8,6 +8,8 @@
 - There is no receive high-water mark. ZeroMQ 4.3.5 stops reading at that mark, and if the peer then disconnects, the
   next heartbeat fails an assertion and aborts the process. The client port has its own budget and back-pressure
   instead.
+- A listening socket has a ZAP_DOMAIN, which makes libzmq refuse ZMTP 1 and 2. It would otherwise read an HTTP request
+  as ZMTP 1 frames, so any web page could send requests to a port on the loopback interface.
 - CONNECT_TIMEOUT, HANDSHAKE_IVL and RECONNECT_IVL_MAX bound how long a half-open connection can persist.
 """
 
@@ -105,6 +107,8 @@ def open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, settings: So
     socket.setsockopt(zmq.HEARTBEAT_TTL, settings.heartbeat_ttl_ms)
     socket.setsockopt(zmq.HANDSHAKE_IVL, settings.handshake_ms)
     socket.setsockopt(zmq.BACKLOG, settings.client_backlog)
+    if kind in (zmq.ROUTER, zmq.PUB):
+        socket.setsockopt(zmq.ZAP_DOMAIN, b"kvbus")
     if kind == zmq.ROUTER:
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
     if kind in (zmq.DEALER, zmq.SUB):

@@ -1,4 +1,4 @@
-// A kvbus client in Java, written from kvbus/wire/PROTOCOL.md alone. It uses JeroMQ and Jackson with their defaults.
+// A kvbus client in Java, written from kvbus/wire/PROTOCOL.md alone. It uses Jackson, and JZMQ or JeroMQ 0.6.
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
@@ -56,7 +56,7 @@ public final class Client implements AutoCloseable {
         request.putAll(fields);
         String problem = "";
         for (int attempt = 0; attempt < nodes.size(); attempt++) {
-            socket.send(cbor.writeValueAsBytes(request));
+            socket.send(cbor.writeValueAsBytes(request), 0);
             byte[] body = socket.recv();
             JsonNode reply = body == null ? cbor.createObjectNode() : cbor.readTree(body);
             if (reply.path("ok").asBoolean()) return reply;

@@ -1,51 +1,35 @@
-"""A client that speaks ZMTP 2.0, as JeroMQ 0.3 does, gets its replies. Source: ZeroMQ RFC 15."""
+"""Every port of a node closes a connection that does not speak ZMTP 3. Sources: ZeroMQ RFCs 13 and 15."""
 
 from __future__ import annotations
 
 import socket
-from time import monotonic
+from contextlib import closing, suppress
 
-from cbor2 import dumps
+import pytest
 
 from kvbus.core.metrics import Metrics
-from kvbus.core.tick import Tick
-from kvbus.runtime.transport import client_connections
 from tests.live.transports import loopback_topology, open_transport
 
-# The signature, the revision 1, the socket type DEALER and an empty routing id.
-GREETING = b"\xff" + (1).to_bytes(8) + b"\x7f\x01\x05\x00\x00"
+SIGNATURE = b"\xff" + (1).to_bytes(8) + b"\x7f"
+DEALER, SUB = b"\x05", b"\x02"
 
 
-def ping(transport, connection):
-    """Send a request, and return the tick in which it arrives."""
-    body = dumps({"id": 1, "op": "ping"})
-    connection.sendall(bytes([0, len(body)]) + body)
-    give_up, tick = monotonic() + 10, Tick(0.0, 0)
-    while not tick.node_requests:
-        assert monotonic() < give_up, "the request did not arrive"
-        transport.receive(tick)
-    return tick
-
-
-def test_connection_is_answered_and_is_forgotten_only_after_a_long_silence(monkeypatch):
-    topology, clock = loopback_topology(["n1"]), [0.0]
-    monkeypatch.setattr(client_connections, "monotonic", lambda: clock[0], raising=False)
-    transport = open_transport(topology, 0, Metrics())
-    host, _, port = topology.members[0].client.removeprefix("tcp://").partition(":")
-    try:
-        with socket.create_connection((host, port), 5) as silent, socket.create_connection((host, port), 5) as active:
-            silent.sendall(GREETING)
-            active.sendall(GREETING)
-            call = ping(transport, silent).node_requests[0].call
-            name = ping(transport, active).node_requests[0].call.origin.routing_id
-            clock[0] = 600.0
-            assert not ping(transport, active).disconnected
-            call.fields, received = {}, b""
-            transport.send_replies([call])
-            while b"ok" not in received:
-                received += silent.recv(4096)
-            clock[0] = 1000.0
-            tick = ping(transport, active)
-            assert (tick.node_requests[0].call.origin.routing_id, tick.disconnected) == (name, [call.origin.routing_id])
-    finally:
-        transport.close()
+@pytest.mark.parametrize("port", ["client", "peer", "gossip"])
+@pytest.mark.parametrize("protocol", ["http", "zmtp1", "zmtp2"])
+def test_port_closes_a_connection_without_a_greeting_of_version_3(port, protocol):
+    kind = SUB if port == "gossip" else DEALER
+    greeting = {
+        "http": b"POST / HTTP/1.1\r\nHost: 127.0.0.1\r\n",
+        "zmtp1": SIGNATURE + b"\x00" + kind,
+        "zmtp2": SIGNATURE + b"\x01" + kind + b"\x00\x00",
+    }[protocol]
+    topology = loopback_topology(["n1"])
+    host, _, number = getattr(topology.members[0], port).removeprefix("tcp://").partition(":")
+    received = b""
+    with closing(open_transport(topology, 0, Metrics())), socket.create_connection((host, number), 3) as connection:
+        connection.sendall(greeting)
+        # A connection that stays open raises TimeoutError.
+        with suppress(ConnectionResetError):
+            while data := connection.recv(4096):
+                received += data
+    assert len(received) <= len(SIGNATURE) + 2
