@@ -46,6 +46,8 @@ class Cluster:
         structlog.configure([self._on_log_event])
         # This thread runs after a period of CPU time, so its bytecodes would depend on the machine.
         patch.object(BackPressure, "start").start()
+        # The connections are checked whenever the process has grown, which depends on the allocator.
+        patch("kvbus.runtime.transport.message_limit.resident_meter", return_value=lambda: 0).start()
         # The sockets have no heartbeats here, so a real silence says nothing about a connection.
         patch.object(DealerConnection, "is_stale", return_value=False).start()
         # The phase of the clock polls depends on a race at start-up, so they would fall into a case only in some runs.

@@ -122,8 +122,13 @@ class BackPressure:
         # The queue's free space when the count began. The requests that have entered the queue since are in the count.
         self._room_bytes = queue.free_bytes()
 
-    def start(self, port: int, highest_descriptor: Callable[[], int]) -> None:
-        """Begin to watch the connections on ``port``. The function returns the highest descriptor of any so far.
+    def start(self, port: int, highest_descriptor: Callable[[], int], report_memory: Callable[[int], None]) -> None:
+        """Begin to watch the connections on ``port``.
+
+        Args:
+            port: The client port.
+            highest_descriptor: Returns the highest descriptor of any connection so far.
+            report_memory: The thread calls this with the size of the process whenever it has measured that.
 
         Raises:
             OSError: The kernel cannot pause connections.
@@ -131,7 +136,8 @@ class BackPressure:
         if sys.platform == "linux":
             prepare_port(port)
             self._port, self._is_running = port, True
-            Thread(target=self._run, args=[highest_descriptor], name="back-pressure", daemon=True).start()
+            arguments = highest_descriptor, report_memory
+            Thread(target=self._run, args=arguments, name="back-pressure", daemon=True).start()
 
     def stop(self) -> None:
         """Let the thread resume all clients and exit. It no longer uses the socket after this call."""
@@ -156,13 +162,14 @@ class BackPressure:
             with suppress(zmq.ZMQError):
                 self._reports.append(int(message.get(zmq.SRCFD)))
 
-    def _run(self, highest_descriptor: Callable[[], int]) -> None:
+    def _run(self, highest_descriptor: Callable[[], int], report_memory: Callable[[int], None]) -> None:
         resident_bytes, surge_until = self._resident_bytes(), -inf
         while self._is_running:
             started_at, has_drained, is_alert = thread_time(), self.has_drained, monotonic() < self._alert_until
             # Reading the size releases the GIL, which would delay the pauses of an alert.
             if not is_alert:
                 previous_bytes, resident_bytes = resident_bytes, self._resident_bytes()
+                report_memory(resident_bytes)
                 if resident_bytes > previous_bytes + _SURGE_BYTES:
                     surge_until = monotonic() + _SURGE_SECONDS
             is_watching = is_alert or monotonic() < surge_until

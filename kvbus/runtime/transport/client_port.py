@@ -16,6 +16,7 @@ from kvbus.core.request import Call, ClientOrigin
 from kvbus.node.flow_control.request_queue import RequestQueue
 from kvbus.runtime.transport.back_pressure import BackPressure
 from kvbus.runtime.transport.client_connections import ClientConnections
+from kvbus.runtime.transport.message_limit import record_message
 from kvbus.runtime.transport.sockets import has_message, plain_send
 from kvbus.runtime.transport.unread_replies import TRACKED_BYTES, UNREAD_BYTES, UnreadReplies
 from kvbus.wire.client_replies import Refusal, encode_reply
@@ -72,6 +73,7 @@ class ClientPort:
         # The number of consecutive attempts to drain the socket that have run out of time.
         self._floods = 0
         self.dropped_replies_total = 0
+        self.silent_descriptors: set[int] = set()
 
     def receive(self, is_readable: bool) -> bool:
         """Pass a bounded number of pending requests to the parser, and return whether more may be pending.
@@ -118,6 +120,8 @@ class ClientPort:
         routing_id = receive(_NOBLOCK)
         # A ROUTER always delivers a frame after the routing id. ``frame.more`` is cheaper than getsockopt.
         frame = receive(_NOBLOCK, copy=False)
+        if self.silent_descriptors:
+            record_message(self.silent_descriptors, frame)
         origin, body = self._connections.origin(routing_id, frame), frame.bytes
         if frame.more:
             if (request := self._receive_multipart(origin, body)) is None:

@@ -16,7 +16,7 @@ from ctypes import PyDLL, byref, c_uint32, create_string_buffer, get_errno
 from errno import EBADF
 from fcntl import F_DUPFD_CLOEXEC
 from os import strerror
-from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, SO_RCVBUF, SOL_SOCKET
+from socket import IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, SHUT_RDWR, SO_RCVBUF, SOL_SOCKET
 
 # Python's socket module does not define these constants on every platform. Sources: linux/tcp.h with its struct
 # tcp_info, linux/in.h, linux/in6.h and asm-generic/socket.h.
@@ -63,6 +63,10 @@ class Connection:
         _set_option(self.descriptor, SOL_SOCKET, SO_RCVBUF, MAX_WINDOW_BYTES // 2)
         _set_option(self.descriptor, SOL_SOCKET, _SO_BUF_LOCK, 0)
         _set_option(self.descriptor, IPPROTO_TCP, _TCP_WINDOW_CLAMP, MAX_WINDOW_BYTES)
+
+    def shut_down(self) -> None:
+        """End the connection. ZeroMQ then discards its unfinished message."""
+        _libc.shutdown(self.descriptor, SHUT_RDWR)
 
     def _set_lowest_ttl(self, ttl: int) -> None:
         # An IPv6 socket may carry either protocol, and an IPv4 socket refuses the second option.

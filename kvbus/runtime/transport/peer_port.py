@@ -22,6 +22,7 @@ from kvbus.core.topology.features import FRAGMENTS
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
 from kvbus.runtime.transport.dialing import Dialer
+from kvbus.runtime.transport.message_limit import record_message
 from kvbus.runtime.transport.sockets import Log, SocketSettings, has_message, open_socket, plain_send
 from kvbus.wire.handshake import Handshake, Refusal
 from kvbus.wire.peer_fragments import CONGESTION, FRAGMENT, FragmentSize, IncomingFragments, fragments_of
@@ -140,6 +141,7 @@ class PeerPort:
         self.has_events = False
         self.dropped_messages_total = 0
         self.refusals_total = 0
+        self.silent_descriptors: set[int] = set()
         self.sockets: dict[NodeIndex, PeerSocket] = {}
 
     def open(self, peer: NodeIndex, address: str) -> None:
@@ -180,6 +182,8 @@ class PeerPort:
                 return False
             # A ROUTER always delivers a frame after the routing id. ``part.more`` is cheaper than getsockopt.
             part = receive(_NOBLOCK, copy=False)
+            if self.silent_descriptors:
+                record_message(self.silent_descriptors, part)
             message = [part.bytes]
             while part.more:
                 part = receive(_NOBLOCK, copy=False)

@@ -4,7 +4,7 @@
 - IMMEDIATE is set on a DEALER, so nothing is queued for a disconnected peer.
 - ROUTER_MANDATORY makes a send to a disconnected receiver an error rather than a silent drop.
 - Both sides send heartbeats. With heartbeats on one side only, a peer that reconnects is black-holed.
-- MAXMSGSIZE and a small send high-water mark bound memory use.
+- MAXMSGSIZE, which applies to each frame (see message_limit.py), and a small send high-water mark bound memory use.
 - There is no receive high-water mark. ZeroMQ 4.3.5 stops reading at that mark, and if the peer then disconnects, the
   next heartbeat fails an assertion and aborts the process. The client port has its own budget and back-pressure
   instead.
@@ -180,6 +180,11 @@ def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
         else:
             reason = f"cannot be bound ({error}); give an address of this machine"
         raise ConfigError(f"[listen] {setting} = {address!r} {reason}") from error
+
+
+def bound_port(socket: zmq.Socket[bytes]) -> int:
+    """Return the TCP port on which ``socket`` listens."""
+    return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
 
 
 def check_addresses(

@@ -33,12 +33,14 @@ from kvbus.runtime.transport.faults import LinkFaults
 from kvbus.runtime.transport.faulty_ports import FaultyGossipPort, FaultyPeerPort
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.hang import hang
+from kvbus.runtime.transport.message_limit import MessageLimit
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import (
     READABLE,
     Log,
     SocketSettings,
     bind,
+    bound_port,
     open_context,
     open_socket,
     signal_poller,
@@ -212,9 +214,13 @@ class ZmqTransport:
         self._receive_frames: Callable[..., bool] = MethodType(PeerPort.receive, self._peer_port)
         self._gossip_port = gossip_port(publisher, topic=names[me].encode())
         self.sync_links(lambda descriptor: None)
-        client_port = int(self._client_socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+        highest_descriptor = partial(getattr, self._connections, "highest_descriptor")
+        limit = self._message_limit = MessageLimit(highest_descriptor, log)
+        limit.watch(self._client_socket, self._client_port.silent_descriptors)
+        limit.watch(self._peer_socket, self._peer_port.silent_descriptors)
+        limit.watch(publisher, set())
         try:
-            self._back_pressure.start(client_port, lambda: self._connections.highest_descriptor)
+            self._back_pressure.start(bound_port(self._client_socket), highest_descriptor, limit.report_memory)
         except OSError as error:
             log_refusal(log, "setsockopt", error, "clients are never paused, so a flood can exhaust the node's memory")
 
@@ -377,6 +383,7 @@ class ZmqTransport:
             if self._authenticator is not None:
                 self._authenticator.poll(now, self._connections.next_serial)
             self._back_pressure.keep_alive()
+            self._message_limit.poll(now)
         # A handshake reads the monitor, and may find closed connections there. A refusal can consume a notification.
         self._has_client_backlog = self._has_peer_backlog = True
         self._gossip_port.poll(now)
@@ -416,7 +423,12 @@ class ZmqTransport:
         ]
         handshakes = [int(link.socket.getsockopt(zmq.FD)) for link in self._peer_port.sockets.values()]
         authentication = [] if self._authenticator is None else self._authenticator.descriptors()
-        return authentication + handshakes + [link.dialer.descriptor for link in links]
+        return [
+            self._message_limit.descriptor,
+            *authentication,
+            *handshakes,
+            *(link.dialer.descriptor for link in links),
+        ]
 
     def counters(self) -> dict[str, int]:
         """Return the counters of dropped messages, rejections and injected faults, and the state of the rules."""
@@ -455,6 +467,7 @@ class ZmqTransport:
         replies.
         """
         self._back_pressure.stop()
+        self._message_limit.close()
         self._peer_port.close()
         self._gossip_port.close()
         self._connections.close()

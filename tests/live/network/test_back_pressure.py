@@ -54,7 +54,7 @@ def watched_router(host="127.0.0.1", segment_bytes=0, queue=None, send_report=la
         return dealer
 
     pressure.has_drained = False
-    pressure.start(port, lambda: 0)
+    pressure.start(port, lambda: 0, lambda resident_bytes: None)
     try:
         yield pressure, router, connect
     finally:
