@@ -17,6 +17,8 @@ x-node: &node
 
 x-settings: &settings
   KVBUS_CLUSTER__NAME: compose
+  # Empty volumes found a new cluster. Remove this line if you keep the cluster.
+  KVBUS_CLUSTER__EXISTING: "false"
   # This setting has no effect on volumes that were created without it.
   KVBUS_CLUSTER__RAFT_GROUPS: 8
   KVBUS_LISTEN__CLIENT: tcp://0.0.0.0:7400

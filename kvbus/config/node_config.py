@@ -80,8 +80,8 @@ class NodeConfig:
     """If True and the cluster has removed this node, the node empties its data directory at start-up and joins
     again.
     """
-    existing: bool = False
-    """If True, a node without data never founds a cluster. It joins through the other ``members`` instead."""
+    existing: bool = True
+    """If True, a node without data founds a cluster only if its data directory has the file ``NEW_CLUSTER``."""
     client_domain: str = ""
     """The DNS domain that this node appends to the members' host names when it reports them to clients."""
     failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS
@@ -187,7 +187,7 @@ class NodeConfig:
                 **({"leader_dc": self.leader_dc} if self.leader_dc else {}),
                 **({"join": list(self.join)} if self.join else {"initial_members": list(map(_entry, self.members))}),
                 **({"rejoin": True} if self.rejoin else {}),
-                **({"existing": True} if self.existing else {}),
+                **({} if self.existing else {"existing": False}),
             },
             "keyspaces": {
                 name: {

@@ -139,7 +139,7 @@ class ClusterSection(Section):
     initial_members: list[MemberEntry] | None = None
     join: list[str] | None = None
     rejoin: bool = False
-    existing: bool = False
+    existing: bool = True
 
 
 class KeyspaceSection(Section):

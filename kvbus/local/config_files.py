@@ -16,8 +16,9 @@ from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.local.toml_writer import toml_text
 from kvbus.plugins import mode_name
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.security.new_keys import make_cluster
-from kvbus.system.folders import sync_file
+from kvbus.system.folders import sync_file, sync_folder
 from kvbus.system.text_files import decoded
 
 _REPLICAS = 3
@@ -46,7 +47,8 @@ def write_configs(
 ) -> None:
     """Write and validate each node's ``config.toml``.
 
-    The arguments override a node's existing settings. All other settings stay as they are.
+    The arguments override a node's existing settings. All other settings stay as they are. The nodes of a
+    directory that has no cluster yet are allowed to found one.
 
     Args:
         nodes: The nodes of the cluster.
@@ -90,6 +92,9 @@ def write_configs(
             _write(path, toml_text(_merged(settings, added)))
             _check(path, environ, str(extra or node.config))
         for node, path in staged.items():
+            if not ClusterFolder(node.folder.parent).exists():
+                Path(node.data_dir, NEW_CLUSTER_NAME).touch()
+                sync_folder(Path(node.data_dir))
             path.replace(node.config)
     except BaseException:
         for path in staged.values():

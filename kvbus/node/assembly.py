@@ -355,11 +355,13 @@ def assemble(
     find_mode: Callable[[str], ModePlugin] = mode_plugin,
     shutdown_states: dict[str, bytes] | None = None,
     tick_cost: int = TICK_COST,
+    may_found: Callable[[], bool] = bool,
 ) -> Assembly:
     """Build the node that ``identity`` belongs to. Its modes recover their state from ``engine``.
 
     ``paxos_state`` is the node's stored topology state. ``save`` persists that state and returns False if it fails.
     Each mode removes its entry from ``shutdown_states``. ``tick_cost`` is lower only for a simulated slow CPU.
+    ``may_found`` returns whether this node may found a cluster with other nodes that have no data.
 
     Raises:
         ConfigError: A keyspace's mode is unknown.
@@ -450,6 +452,7 @@ def assemble(
         has_met_founders=identity.has_met_founders,
         is_unchanged=paxos.is_unchanged,
         last_vote_epoch=paxos.last_vote_epoch,
+        may_found=may_found,
     )
     feature_gate = FeatureGate(topology, links, handshake.features)
     clock = _clock(context, handshake, registry)

@@ -27,9 +27,10 @@ from kvbus.node.identity import IdentityFile, NodeIdentity, do_not_wait
 from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
-from kvbus.ports.disk import HeldDisk
+from kvbus.ports.disk import NEW_CLUSTER_NAME, HeldDisk
 from kvbus.ports.engine import Engine
 from kvbus.ports.raft_log import HardState, ReservedVotes
+from kvbus.system.shell_quoting import shell_word
 from kvbus.wire.handshake import Handshake
 
 Join = Callable[[Sequence[str], str, str], tuple[Document, str]]
@@ -67,7 +68,7 @@ class DataDirectory:
         also called if the node's addresses have changed, because the other members would otherwise use the old
         addresses. ``is_same_endpoint`` returns whether two addresses lead to the same port of the same machine.
         """
-        self._disk, self._log = disk, log
+        self._disk, self._log, self._needs_marker = disk, log, config.existing
         self._identity_file = IdentityFile(disk, config.data_dir, new_id)
         self.positions_file = PeerPositionsFile(disk)
         stored = self._identity_file.read()
@@ -90,7 +91,8 @@ class DataDirectory:
         if document is not None:
             document = _with_sole_member_moved(document, config)
         is_readdressed = document is not stored_document
-        if stored is None and config.existing and not config.join:
+        if stored is None and not (config.join or self.may_found()):
+            self._identity_file.check_empty()
             log("no_data", {"reason": _explain_missing_data(config)})
         if join is not None and (addresses := _members_to_contact(config, stored, document, is_same_endpoint)):
             received, voter = join(addresses, self._topology_file.voter, lineage)
@@ -108,6 +110,8 @@ class DataDirectory:
                 is_alone=len(self.config.members) == 1,
             )
         )
+        if self.identity.joined or len(self.config.members) == 1:
+            self._remove_marker()
         self.topology = topology_of(self.config, document)
         self.paxos_state = self._topology_file.start(self.topology.state, is_copy=self.identity.copy_of > 0)
         if is_readdressed:
@@ -129,6 +133,16 @@ class DataDirectory:
             self.save_topology(self.paxos_state)
         elif self._topology_file.voter:
             self._record_topology_saved()
+
+    def may_found(self) -> bool:
+        """Return whether the operator lets this node found a cluster. The file may be created while the node waits."""
+        return not self._needs_marker or NEW_CLUSTER_NAME in self._disk.list()
+
+    def _remove_marker(self) -> None:
+        """Remove ``NEW_CLUSTER`` once ``node.json`` records that the cluster exists."""
+        if NEW_CLUSTER_NAME in self._disk.list():
+            self._disk.remove(NEW_CLUSTER_NAME)
+            self._disk.sync_folder()
 
     def check_settings(self, config: NodeConfig) -> list[str]:
         """Return a warning for each edited setting that the topology overrides. ``config`` is the file's content."""
@@ -212,6 +226,8 @@ class DataDirectory:
             self._log("rolled_back", {"reason": self.identity.loss})
         try:
             self._save_identity()
+            if self.identity.joined:
+                self._remove_marker()
         except OSError as error:
             self._log("peers_not_remembered", {"reason": str(error)})
 
@@ -328,20 +344,21 @@ def _other_members(config: NodeConfig) -> list[str]:
 
 
 def _explain_missing_data(config: NodeConfig) -> str:
-    """Return why a node of an existing cluster waits for the other members in its file.
+    """Return why a node without data waits for the other members in its file.
 
     Raises:
         ConfigError: The file lists no other member.
     """
-    problem = f"{config.data_dir} has no data, and with [cluster] existing = true the node founds no new cluster"
-    if not _other_members(config):
+    problem = f"{config.data_dir} has no data"
+    founding = f"To create a new, empty cluster, run: touch {shell_word(f'{config.data_dir}/{NEW_CLUSTER_NAME}')}"
+    if len(config.members) == 1:
         raise ConfigError(
-            f"{problem}; mount its volume. If the volume is lost, replace initial_members with join and the address of "
-            "a running member, or remove existing to create a new, empty cluster"
+            f"{problem}; put the data back or mount its volume. If another member has the data, set [cluster] join to "
+            f"its address. {founding}"
         )
     return (
-        f"{problem}; it waits until one of initial_members admits it. If its volume still exists, mount it. If all of "
-        "them have lost their volumes, replace initial_members with join and the address of a member that has its data"
+        f"{problem}, so the node waits for a member that has. If its volume still exists, mount it and restart the "
+        f"node. {founding}"
     )
 
 
@@ -357,8 +374,7 @@ def _members_to_contact(
         ConfigError: The file puts all members elsewhere, so the recorded addresses may be those of another copy.
     """
     if identity is None or document is None:
-        must_join = config.existing if identity is None else identity.must_join
-        return config.join or (_other_members(config) if must_join else ())
+        return config.join or (_other_members(config) if identity is not None and identity.must_join else ())
     node = document.named(config.name)
     configured = next((member for member in config.members if member.name == config.name), None)
     if node is None or configured is None:

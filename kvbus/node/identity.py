@@ -53,7 +53,7 @@ from zlib import crc32
 from kvbus.cluster.rollback_detector import MAX_STARTS, Position
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.ports.disk import Folder, HeldDisk
+from kvbus.ports.disk import NEW_CLUSTER_NAME, Folder, HeldDisk
 from kvbus.ports.raft_log import HardState
 from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
 
@@ -252,12 +252,7 @@ class IdentityFile:
             CorruptionError: ``node.json`` cannot be parsed.
         """
         if (identity := self.read()) is None:
-            # A process that was killed during the first start may have left the temporary file behind.
-            if any(name != IDENTITY_NAME + ".tmp" for name in self._disk.list()):
-                raise ConfigError(
-                    f"{self._display_path} has files but no {IDENTITY_NAME}; restore that file, or give the node "
-                    f"its own data directory. {RECOVERY_ADVICE}"
-                )
+            self.check_empty()
             identity = self._new_identity(cluster, name, layout, wall_ms)
         self.check_owner(identity, cluster, name)
         if identity.must_join:
@@ -319,6 +314,15 @@ class IdentityFile:
         started = replace(started, stamp=self._disk.restamp())
         self.save(replace(started, epoch_range_start=None))
         return started
+
+    def check_empty(self) -> None:
+        """Raise ``ConfigError`` if a directory without an identity has any data."""
+        # A process that was killed during the first start may have left the temporary file behind.
+        if {*self._disk.list()} - {IDENTITY_NAME + ".tmp", NEW_CLUSTER_NAME}:
+            raise ConfigError(
+                f"{self._display_path} has files but no {IDENTITY_NAME}; restore that file, or give the node "
+                f"its own data directory. {RECOVERY_ADVICE}"
+            )
 
     def check_owner(self, identity: NodeIdentity, cluster: str, name: str) -> None:
         """Raise ``ConfigError`` unless ``identity`` is that of the node ``name`` in ``cluster``."""

@@ -6,6 +6,8 @@ from typing import Protocol, runtime_checkable
 
 BLANK_NAME = "blank.tmp"
 """The temporary name of a file while :meth:`Disk.blank` zeroes it. A leftover file can be deleted."""
+NEW_CLUSTER_NAME = "NEW_CLUSTER"
+"""The file that lets a node without data found a cluster. It lies on the volume, so it is missing when the data is."""
 LARGE_APPEND_BYTES = 16 << 10
 """For larger appends, writing zeros ahead of the data costs more time than it saves in the fsyncs."""
 

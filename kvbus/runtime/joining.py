@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic, sleep
 from typing import cast
@@ -27,11 +27,12 @@ _LOG_REPEAT_SECONDS = 30.0
 
 
 def join_cluster(
-    config: NodeConfig, log: Log, members: Sequence[str], voter: str, lineage: str = ""
+    config: NodeConfig, log: Log, members: Sequence[str], voter: str, lineage: str, check_directory: Callable[[], None]
 ) -> tuple[Document, str]:
     """Send a join request to each client address in ``members`` in turn, until a member admits this node.
 
-    Only a cluster of the node's ``lineage`` admits a node that has one.
+    Only a cluster of the node's ``lineage`` admits a node that has one. ``check_directory`` is called before each
+    request, so that the wait ends when the node's volume is mounted.
 
     Returns:
         The topology document, and the name under which this node votes on topology changes. That name is ``voter``, or
@@ -54,6 +55,7 @@ def join_cluster(
     attempt = 0
     while True:
         for address in members:
+            check_directory()
             try:
                 reply = _request_join(address, request, keys, attempt)
             except ClientError as error:

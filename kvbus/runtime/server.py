@@ -168,7 +168,7 @@ class Server:
     def _join(self, members: Sequence[str], voter: str, lineage: str) -> tuple[Document, str]:
         """Join the cluster, after checking that this node can bind the ports that it needs as a member."""
         self._listen().close()
-        return join_cluster(self._config, _log_event, members, voter, lineage)
+        return join_cluster(self._config, _log_event, members, voter, lineage, self._check_directory)
 
     def _listen(self) -> socket:
         """Check that all ports are free, and return the bound HTTP socket."""
@@ -204,6 +204,7 @@ class Server:
             save=directory.save_topology,
             reserved_votes=directory.reserved_votes(),
             shutdown_states=directory.take_shutdown_states(engine),
+            may_found=directory.may_found,
         )
         node, transport = assembly.node, self._open_transport(assembly, listen)
 
@@ -314,8 +315,18 @@ class Server:
         if rejection not in ("", self._logged_rejection):
             _log_event("not_accepted", {"data_dir": self._config.data_dir, "reason": rejection})
         self._logged_rejection = rejection
+        try:
+            self._check_directory()
+        except ConfigError as error:
+            self._fatal(error)
+
+    def _check_directory(self) -> None:
+        """Raise ``ConfigError`` if another directory has taken the place of the one that this process has locked."""
         if not self._disk.is_in_place():
-            self._fatal(ConfigError(f"{self._config.data_dir} was moved or deleted while the node ran; stop it first"))
+            raise ConfigError(
+                f"{self._config.data_dir} was moved or deleted while the node ran, or a volume was mounted there; "
+                "start the node again when the right directory is in place"
+            )
 
     def _watch_signals(self) -> None:
         loop = asyncio.get_running_loop()

@@ -172,7 +172,7 @@ class Process:
             directory.config, self.topology, directory.identity, self._engine_for_node(), self.metrics,
             paxos_state=directory.paxos_state, save=directory.save_topology, find_mode=self._find_mode,
             shutdown_states=directory.take_shutdown_states(self.engine), tick_cost=self._tick_cost,
-            reserved_votes=directory.reserved_votes(),
+            reserved_votes=directory.reserved_votes(), may_found=directory.may_found,
         )  # fmt: skip
         self.node = self.assembly.node
         # The callbacks that wait for the end of an fsync.

@@ -30,6 +30,7 @@ from kvbus.node.backup.adoption import adopt_directory
 from kvbus.node.data_directory import Join, topology_of
 from kvbus.node.digests import replica_digests
 from kvbus.plugins import capabilities_of, mode_plugin
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import PRUNABLE_ACTORS, Limits, ModePlugin
 from kvbus.sim.chosen_documents import ChosenDocuments
@@ -156,7 +157,7 @@ class World:
         self._site_delay = site_delay
         self._set_wan_latency(first)
         for name in self.names:
-            self._add(name, first)
+            self._add(name, first).disk.replace(NEW_CLUSTER_NAME, b"")
         for process in self.processes.values():
             self._connect(process)
         for name in self.names:

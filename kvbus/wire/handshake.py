@@ -16,6 +16,7 @@ from kvbus.core.topology.features import CLUSTER_TIME, FILE_KEYSPACES, how_to_ge
 from kvbus.core.topology.file_keyspaces import find_conflict
 from kvbus.core.topology.lineage import TopologyVersion, supersedes, translate_id
 from kvbus.core.types import NodeIndex
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.wire.peer_frames import MAX_HELLO_BYTES, PEER_PROTOCOL_VERSION, SHORT_HELLO_BYTES, Hello
 
 INCARNATION_SECONDS = 15
@@ -92,7 +93,8 @@ class Handshake:
 
     ``agreements`` returns the currently valid values of ``Hello.agreement``, starting with the one to send. They
     matter only for peers that do not list their keyspaces. ``is_unchanged`` returns ``Hello.is_unchanged``, and
-    ``last_vote_epoch`` returns ``Refusal.last_vote_epoch``.
+    ``last_vote_epoch`` returns ``Refusal.last_vote_epoch``. ``may_found`` returns whether the operator lets this node
+    found a cluster.
 
     The caller persists the following attributes whenever ``has_unsaved_state`` is set.
 
@@ -126,10 +128,11 @@ class Handshake:
         has_met_founders: bool = False,
         is_unchanged: Callable[[], bool] = bool,
         last_vote_epoch: Callable[[], int] = int,
+        may_found: Callable[[], bool] = bool,
     ) -> None:
         self.lineage = local_hello.lineage
         self.has_met_founders = has_met_founders
-        self._is_unchanged = is_unchanged
+        self._is_unchanged, self._may_found = is_unchanged, may_found
         # ``Hello.is_unchanged`` of each peer that this process has accepted.
         self._met: dict[str, bool] = {}
         self._document = None if topology is None else topology.state
@@ -261,6 +264,7 @@ class Handshake:
             or self._refuse_late_adoption(hello)
             or self._refuse_foreign_directory(hello)
             or self._refuse_while_diverged()
+            or self._refuse_founding(hello)
             or (self._refuse_second_process(hello) if is_linked else None)
         )
         if refusal:
@@ -358,6 +362,23 @@ class Handshake:
             last_vote_epoch=self._last_vote_epoch(),
         )
 
+    def _refuse_founding(self, hello: Hello) -> Refusal | None:
+        """Keep nodes that have lost their volumes from founding a new cluster in place of their own.
+
+        A later topology than the first comes from a member that has its data, so the cluster exists.
+        """
+        if self.joined or hello.joined or max(self._epoch, hello.epoch) > FIRST_EPOCH or self._may_found():
+            return None
+        name = self._local_hello.name
+        return Refusal(
+            f"{name} and {hello.name} have no data; mount their volumes and restart them, or start a founding member "
+            "that has its data. If only a later member has data, set [cluster] join to its address. To create a new, "
+            f"empty cluster instead, create the file {NEW_CLUSTER_NAME} in the data directory of {name} and of every "
+            "other founding member",
+            fences=True,
+            fences_receiver=True,
+        )
+
     def _refuse_second_process(self, hello: Hello) -> Refusal | None:
         """Refuse a clone of a member whose own process is still running at the member's address."""
         known = self.known_peers.get(hello.name)
@@ -406,7 +427,7 @@ class Handshake:
             return Refusal(f"{hello.name!r} is not another member of this cluster; correct [cluster] initial_members")
         if self._has_left(hello):
             return Refusal(
-                f"{hello.name} is no longer a member; let it join again with an empty data directory",
+                f"{hello.name} is no longer a member; to add it again, start it empty and with [cluster] join",
                 fences=True,
                 has_left=True,
             )

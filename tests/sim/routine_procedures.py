@@ -10,9 +10,9 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import STORAGE
 from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.worlds import founding_disk
 
 # Each layout has the nodes and the replication factor. The usual ones appear several times.
 _LAYOUTS = [
@@ -38,7 +38,7 @@ class Routine(OperatedCluster):
         self.world._config = replace(self.world._config, engine=engine)
         for process in self.world.processes.values():
             process.kill()
-            process.disk, process.config = MemoryDisk(), replace(process.config, engine=engine)
+            process.disk, process.config = founding_disk(), replace(process.config, engine=engine)
 
     def operate(self):
         """Start the cluster, and check it after each of a few procedures."""

@@ -8,7 +8,7 @@ from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import end_moves
 from tests.sim.node_requests import ask, order
 from tests.sim.restarts import restart
-from tests.sim.worlds import settled_world
+from tests.sim.worlds import founding_disk, settled_world
 
 
 def cluster(nodes, seed, is_changed=False):
@@ -72,7 +72,7 @@ def test_emptied_sole_founder_refuses_clients_while_the_members_of_its_cluster_r
     end_moves(world)
     # A simulated process keeps its connections, but the emptied founder knows no address to dial.
     world.network.disconnect(world.processes["n1"].peers.pop(1))
-    restart(world, "n1", MemoryDisk(), run_seconds=30)
+    restart(world, "n1", founding_disk(), run_seconds=30)
     reason = world.processes["n1"].node.unready_reasons()["not_accepted"]
     assert all(words in reason for words in ("n2 knows n1", "[cluster] join", "stop n2"))
     assert not ask(world, "n1", "put", key=b"k", value=b"v")["ok"]

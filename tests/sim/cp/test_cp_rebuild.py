@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.errors import NoQuorum
+from kvbus.errors import NoQuorum, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim.raft_logs import limit_logs
@@ -88,7 +88,7 @@ def test_two_replaced_disks_form_no_majority_while_the_third_node_is_down(is_res
     for name in ("n1", "n2"):
         with world.client(name, deadline_ms=1000) as client:
             for act in (lambda: client.get(b"k"), lambda: client.put(b"k", b"x")):
-                with pytest.raises(NoQuorum):
+                with pytest.raises(NoQuorum if is_restored else ShuttingDown):
                     act()
     world.start("n3")
     world.timeline.run(15)

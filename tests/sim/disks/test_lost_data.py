@@ -25,7 +25,7 @@ from tests.sim.lost_data_table import (
     run_case,
 )
 from tests.sim.rollback_matrix import await_ready
-from tests.sim.worlds import settled_world
+from tests.sim.worlds import founding_disk, settled_world
 
 SAMPLE = [
     (OWNERS, (EMPTY, EMPTY, EMPTY), RETURN),
@@ -57,14 +57,14 @@ def test_sample_of_the_commands(case):
     lost_data_commands.run_case(*case)
 
 
-def start_empty(world, names):
+def start_empty(world, names, new_disk=MemoryDisk):
     """Start the nodes on empty disks, and return their volumes."""
     for name in names:
         world.kill(name)
     volumes = {name: world.take_image(name) for name in names}
     world.skip_directory_wait()
     for name in names:
-        world.roll_back(name, MemoryDisk())
+        world.roll_back(name, new_disk())
     world.timeline.run(8)
     return volumes
 
@@ -126,7 +126,7 @@ def test_emptied_owners_found_no_new_group_before_they_have_met_the_other_member
     world, owners, survivor, lost = two_copysets("cp")
     for name in world.names:
         world.kill(name)
-    start_empty(world, owners)
+    start_empty(world, owners, founding_disk)
     with pytest.raises(NoQuorum):
         world.client(owners[0]).get(lost[0])
     for name in {*world.names} - {*owners}:
@@ -141,7 +141,7 @@ def test_loss_is_found_when_the_only_member_that_remembers_returns(ending):
     assert cluster.write(3)
     world = cluster.world
     world.kill(cluster.bystander)
-    volumes = start_empty(world, cluster.owners)
+    volumes = start_empty(world, cluster.owners, founding_disk)
     for _ in range(10):
         world.client(cluster.owners[0]).put(b"interim", b"kept")
     world.start(cluster.bystander)

@@ -12,8 +12,12 @@ from kvbus.config.loader import NodeConfig
 from kvbus.core.topology.changes import add_member, set_weight
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.node.data_directory import DataDirectory, topology_of
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.sim.disk import MemoryDisk
+from kvbus.wire.handshake import Handshake
+from tests.sim.worlds import founding_disk
 from tests.unit.node.founders import FIRST, FOUNDERS, WALL_MS, Members, member
+from tests.unit.wire.greetings import OWN
 
 
 def start(disk: MemoryDisk, config: NodeConfig, members: Members) -> DataDirectory:
@@ -75,21 +79,38 @@ def test_directory_keeps_the_settings_that_were_fixed_at_its_creation(edit, repl
     assert after.check_settings(edited) == [warning]
 
 
-def test_node_of_an_existing_cluster_joins_only_if_it_has_no_data() -> None:
+def test_node_may_found_a_cluster_only_with_the_file_or_the_setting() -> None:
     disk, members = MemoryDisk(), Members(FIRST)
-    start(disk, FIRST, members)
-    start(disk, replace(FIRST, existing=True), members)
+    waiting = start(disk, FIRST, members)
+    assert not waiting.may_found()
+    assert not start(disk, FIRST, members).may_found()
+    assert start(disk, replace(FIRST, existing=False), members).may_found()
+    disk.replace(NEW_CLUSTER_NAME, b"")
+    assert waiting.may_found()
     assert members.asked == []
-    start(MemoryDisk(), replace(FIRST, existing=True), members)
-    start(MemoryDisk(), replace(FIRST, existing=True, members=(member("n3"),), join=("tcp://n9:1",)), members)
-    assert members.asked == [(["tcp://n1:1", "tcp://n2:1"], ""), (("tcp://n9:1",), "")]
 
 
-def test_sole_founder_of_an_existing_cluster_does_not_start_without_data() -> None:
-    disk = MemoryDisk()
-    with pytest.raises(ConfigError, match=r"d has no data.*mount its volume"):
-        start(disk, replace(FIRST, existing=True, members=(member("n3"),)), Members(FIRST))
+def test_founder_keeps_its_file_until_its_acceptance_is_durable() -> None:
+    disk, handshake = founding_disk(), Handshake(OWN, {}, {}, joined=False)
+    start(disk, FIRST, Members(FIRST)).remember_peers(handshake)
+    directory = start(disk, FIRST, Members(FIRST))
+    assert directory.may_found()
+    handshake.handle_welcome(must_rebuild=False)
+    directory.remember_peers(handshake)
+    assert not directory.may_found()
+    # A crash may precede the removal, and an operator may repeat the command.
+    disk.replace(NEW_CLUSTER_NAME, b"")
+    assert not start(disk, FIRST, Members(FIRST)).may_found()
+
+
+def test_sole_founder_needs_the_file_for_its_first_start_only() -> None:
+    disk, alone = MemoryDisk(), replace(FIRST, members=(member("n3"),))
+    with pytest.raises(ConfigError, match=r"d has no data.*mount its volume.*run: touch d/NEW_CLUSTER$"):
+        start(disk, alone, Members(FIRST))
     assert disk.list() == []
+    disk = founding_disk()
+    assert not start(disk, alone, Members(FIRST)).may_found()
+    assert not start(disk, alone, Members(FIRST)).may_found()
 
 
 @pytest.mark.parametrize("later", [{"features": ["zz_later"]}, {"format": 3}])
@@ -108,8 +129,11 @@ def test_topology_of_a_later_version_is_not_called_damaged(later: dict[str, obje
         start(disk, FIRST, members)
 
 
-def test_node_without_data_asks_the_other_racks_in_turn_and_its_own_rack_last() -> None:
+def test_founder_that_must_join_asks_the_other_racks_in_turn_and_its_own_rack_last() -> None:
     founders = tuple(replace(member(f"n{number}"), rack=rack) for number, rack in enumerate("aaabbc", start=1))
     members = Members(FIRST)
-    start(MemoryDisk(), replace(FIRST, existing=True, members=founders), members)
+    disk, config, handshake = MemoryDisk(), replace(FIRST, members=founders), Handshake(OWN, {}, {}, joined=False)
+    handshake.must_join = True
+    start(disk, config, members).remember_peers(handshake)
+    start(disk, config, members)
     assert members.asked == [([f"tcp://n{number}:1" for number in (4, 6, 5, 1, 2)], "")]

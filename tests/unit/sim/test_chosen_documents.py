@@ -3,8 +3,7 @@
 import pytest
 
 from kvbus.cluster.paxos import Paxos
-from kvbus.sim.disk import MemoryDisk
-from tests.sim.worlds import settled_world
+from tests.sim.worlds import founding_disk, settled_world
 
 
 def set_weight(world, via, weight):
@@ -28,7 +27,7 @@ def test_cluster_that_starts_from_empty_disks_may_choose_other_documents():
     set_weight(world, "n1", 2.0)
     for name in world.names:
         world.kill(name)
-        world.processes[name].disk = MemoryDisk()
+        world.processes[name].disk = founding_disk()
     for name in world.names:
         world.start(name)
     world.settle()

@@ -189,7 +189,7 @@ def test_departed_member_is_fenced_and_notified_regardless_of_its_topology() -> 
     refused = shake.check_hello(PEER)
     assert refused is not None
     assert (refused.fences, refused.has_left) == (True, True)
-    assert "join again with an empty data directory" in refused.reason
+    assert "start it empty and with [cluster] join" in refused.reason
 
 
 def test_member_from_a_newer_topology_is_asked_to_wait_and_then_accepted() -> None:

@@ -46,6 +46,25 @@ def assert_outcome(shake, hello, expected, **options):
         assert shake.known_peers == known
 
 
+NO_DATA = Refusal("n1 and n2 have no data", fences=True, fences_receiver=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "hello", "expected"),
+    [
+        pytest.param({}, {}, NO_DATA, id="both are new"),
+        pytest.param({"may_found": lambda: True}, {}, None, id="the operator allows it"),
+        pytest.param({"joined": True}, {}, None, id="the receiver has data"),
+        pytest.param({}, {"joined": True}, None, id="the sender has data"),
+        pytest.param({"document": {"epoch": 2}}, {}, None, id="the receiver has a member's topology"),
+        pytest.param({}, {"epoch": 2}, None, id="the sender has a member's topology"),
+    ],
+)
+def test_nodes_without_data_found_no_cluster_by_themselves(options, hello, expected):
+    shake = receiver(**{"known": False, "seen": None, "joined": False, **options})
+    assert_outcome(shake, {"knows": "", "joined": False, **hello}, expected)
+
+
 def in_lineage(node_id):
     return translate_id(node_id, "", LINEAGE)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvbus.cli.cluster.init.machines import CONFIG_DIR, machines
+from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR, machines
 from kvbus.cli.cluster.init.staging import check_absent, staging
 from kvbus.cli.cluster.init.templates import (
     KUBERNETES,
@@ -262,6 +262,7 @@ def _print_steps(folder: Path, deployment: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
     from kvbus.cli.cluster.init.node_files import CONFIG_FILE
     from kvbus.cli.cluster.init.plan import KEYS, TARGET_FILE, TEMPLATE_UNIT_FILE, UNIT_FILE
+    from kvbus.ports.disk import NEW_CLUSTER_NAME
     from kvbus.security.key_files import FIRST_CLIENT
 
     quoted = shell_word(folder)
@@ -276,6 +277,11 @@ def _print_steps(folder: Path, deployment: Plan) -> None:
         say(f"  scp {quoted}/{machine.name}/* root@{machine.host}:{CONFIG_DIR}/")
     say("On each machine:")
     say(f"  chown kvbus {owned_files}")
+    if not deployment.join_addresses:
+        data_dirs = [f"{DATA_DIR}/{number}" for number in deployment.instances] or [DATA_DIR]
+        markers = " ".join(f"{each}/{NEW_CLUSTER_NAME}" for each in data_dirs)
+        say("  # Mount any data volume first. Run the next line only once, because it permits a new, empty cluster.")
+        say(f"  install -d -o kvbus -m 700 {' '.join(data_dirs)} && touch {markers}")
     if deployment.instances:
         say(f"  cp {CONFIG_DIR}/{TEMPLATE_UNIT_FILE} {CONFIG_DIR}/{TARGET_FILE} /etc/systemd/system/")
         say(f"  systemctl enable --now {TARGET_FILE}")

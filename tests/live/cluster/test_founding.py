@@ -1,8 +1,13 @@
-"""With ``[cluster] existing``, nodes without their volumes wait instead of founding a new cluster."""
+"""Nodes without their volumes wait instead of founding a new cluster."""
 
 import shutil
+import tomllib
 
+import pytest
+
+from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
+from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
 
@@ -32,25 +37,34 @@ def empty(cluster, name):
     cluster.data(name).mkdir()
 
 
+def join_through(config, member):
+    settings = tomllib.loads(config.read_text())
+    del settings["cluster"]["initial_members"]
+    settings["cluster"]["join"] = [member]
+    config.write_text(toml_text(settings))
+
+
 def test_nodes_wait_for_their_volumes_but_are_still_rebuilt_and_joined(tmp_path):
     with local_cluster(tmp_path / "c", nodes=3, room=1, settings=SETTINGS) as cluster:
         fill(cluster)
         cluster.down()
         for name in (names := cluster.names):
-            config = cluster.folder / name / "config.toml"
-            config.write_text(config.read_text().replace("[cluster]\n", "[cluster]\nexisting = true\n"))
+            assert not (cluster.data(name) / "NEW_CLUSTER").exists()
             cluster.data(name).rename(tmp_path / name)
             cluster.data(name).mkdir()
             cluster.launch(name)
-        wait_for(lambda: all("not_joined_yet" in cluster.log(name) for name in names), seconds=60)
+        wait_for(lambda: all("have no data" in str(readiness(cluster.node(name).http)) for name in names), seconds=60)
         for name in names:
-            assert "has no data, and with [cluster] existing = true" in cluster.log(name)
-            assert not readiness(cluster.node(name).http).get("ready")
-            assert [path.name for path in cluster.data(name).iterdir()] == ["LOCK"]
+            assert "has no data, so the node waits" in cluster.log(name)
+            with cluster.client(name) as client, pytest.raises(ClientError, match="have no data"):
+                client.get(b"key/1")
+        for name in names:
+            # Like a mount, this hides the empty directory of the running node.
+            cluster.data(name).rename(tmp_path / f"hidden-{name}")
+            (tmp_path / name).rename(cluster.data(name))
+        wait_for(lambda: all("a volume was mounted there" in cluster.log(name) for name in names))
         for name in names:
             cluster.kill(name)
-            shutil.rmtree(cluster.data(name))
-            (tmp_path / name).rename(cluster.data(name))
         start_and_read(cluster, *names)
         cluster.kill("n2")
         empty(cluster, "n2")
@@ -68,7 +82,7 @@ def test_emptied_founder_that_had_left_and_joined_again_is_rebuilt_with_its_firs
         cluster.kill("n3")
         assert run_kvbus("leave", "n3", "--lost", "--connect", member).returncode == 0
         first = config.read_text()
-        config.write_text(first.replace("[cluster]\n", "[cluster]\nexisting = true\n"))
+        join_through(config, member)
         empty(cluster, "n3")
         start_and_read(cluster, "n3")
         wait_for(lambda: "moving_replicas 0" in cluster.http("n3", "/metrics")[2].replace("0.0", "0"), seconds=60)
@@ -76,3 +90,35 @@ def test_emptied_founder_that_had_left_and_joined_again_is_rebuilt_with_its_firs
         config.write_text(first)
         empty(cluster, "n3")
         start_and_read(cluster, "n3")
+
+
+def test_node_that_waits_to_join_exits_when_its_volume_is_mounted(tmp_path):
+    with local_cluster(tmp_path / "c", nodes=1, room=1, settings=SETTINGS) as cluster:
+        cluster.command("add", "n2", "--timeout", "90")
+        cluster.down()
+        cluster.data("n2").rename(tmp_path / "volume")
+        cluster.data("n2").mkdir()
+        cluster.launch("n2")
+        wait_for((cluster.data("n2") / "LOCK").exists)
+        cluster.data("n2").rename(tmp_path / "hidden")
+        (tmp_path / "volume").rename(cluster.data("n2"))
+        wait_for(lambda: "a volume was mounted there" in cluster.log("n2"), seconds=60)
+
+
+def test_waiting_founder_joins_through_a_later_member_without_being_emptied_again(tmp_path):
+    with local_cluster(tmp_path / "c", nodes=3, room=1, settings=SETTINGS) as cluster:
+        cluster.command("add", "n4", "--timeout", "90")
+        founders = cluster.names[:3]
+        for name in founders:
+            cluster.kill(name)
+            empty(cluster, name)
+        for name in founders:
+            cluster.launch(name)
+        wait_for(lambda: all("have no data" in cluster.log(name) for name in founders), seconds=60)
+        cluster.kill("n1")
+        join_through(cluster.folder / "n1" / "config.toml", cluster.node("n4").client)
+        cluster.launch("n1")
+        wait_for(lambda: all(readiness(cluster.node(name).http).get("ready") for name in founders), seconds=90)
+        wait_for(lambda: "data_lost" in cluster.log("n4"))
+        assert run_kvbus("accept-loss", "--yes", "--connect", cluster.node("n4").client).returncode == 0
+        fill(cluster)
