@@ -2,7 +2,7 @@
 # Usage: apply.sh [--restart] [KUBECTL OPTIONS, such as --namespace]
 #
 # Apply kvbus.yaml without changing the number of pods, and replace the outdated pods one at a time. With --restart,
-# replace all pods.
+# replace all pods. In a namespace that has neither the StatefulSet nor its volumes, found a new cluster.
 #
 # Kubernetes' own rolling update waits only for the pods with higher numbers, so it can stop a second pod. This script
 # therefore sets the update strategy OnDelete, deletes the pods itself, and then restores the strategy RollingUpdate.
@@ -13,19 +13,49 @@ if [ "${1-}" = --restart ]; then
   shift
 fi
 file=$(dirname "$0")/kvbus.yaml
+if grep -q 'name: KVBUS_SECURITY__KEYS,' "$file"; then
+  secret=$(kubectl get secret kvbus-keys --ignore-not-found --output name "$@")
+  if [ -z "$secret" ]; then
+    echo "the Secret kvbus-keys is missing, so nothing was changed; create it in this namespace," \
+      "or make the edit for an open cluster that $file describes" >&2
+    exit 1
+  fi
+fi
+
+# Let the first three pods found the cluster. The annotation lets a later run continue an interrupted installation.
+found_cluster() {
+  is_new=$(kubectl get statefulset kvbus --output 'jsonpath={.metadata.annotations.kvbus-new-cluster}' "$@")
+  if [ -z "$is_new" ]; then return; fi
+  running='jsonpath={.status.containerStatuses[?(@.name=="kvbus")].state.running}'
+  for pod in kvbus-0 kvbus-1 kvbus-2; do
+    echo "waiting until $pod runs"
+    until [ -n "$(kubectl get pod "$pod" --ignore-not-found --output "$running" "$@")" ]; do sleep 1; done
+  done
+  # Remove the annotation first, so that it cannot outlive the cluster's volumes.
+  kubectl annotate statefulset kvbus kvbus-new-cluster- "$@"
+  trap 'echo "the cluster is not founded; run in each of the first three pods: touch /data/NEW_CLUSTER" >&2' EXIT
+  for pod in kvbus-0 kvbus-1 kvbus-2; do kubectl exec "$pod" "$@" -- touch /data/NEW_CLUSTER; done
+  trap - EXIT
+}
+
 replicas=$(kubectl get statefulset kvbus --ignore-not-found --output 'jsonpath={.spec.replicas}' "$@")
 if [ -z "$replicas" ]; then
-  # Only a new cluster can get copysets. The volumes of an existing one outlive its StatefulSet.
-  claims=$(kubectl get persistentvolumeclaim data-kvbus-0 data-kvbus-1 data-kvbus-2 --ignore-not-found --output name "$@")
-  if [ -z "$claims" ]; then
+  # The volumes of an existing cluster outlive its StatefulSet.
+  claims=$(kubectl get persistentvolumeclaim --output name "$@")
+  volumes=$(printf '%s\n' "$claims" |
+    awk -F - '/\/data-kvbus-[0-9]+$/ && $NF >= count { count = $NF + 1 } END { print count + 0 }')
+  if [ "$volumes" = 0 ]; then
+    # Only a new cluster can get copysets.
     kubectl apply --filename - "$@" <<EOF
 {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "kvbus-placement"}, "data": {"copysets": "true"}}
 EOF
+    kubectl apply --filename "$file" "$@"
+    kubectl annotate statefulset kvbus kvbus-new-cluster=true "$@"
+    found_cluster "$@"
+    exit
   fi
   # An adoption waits for all members, so the copy of a larger cluster needs a pod for each restored volume.
   if [ -n "$(kubectl get configmap kvbus-adopt --ignore-not-found --output name "$@")" ]; then
-    volumes=$(kubectl get persistentvolumeclaim --output name "$@" |
-      awk -F - '/\/data-kvbus-[0-9]+$/ && $NF >= count { count = $NF + 1 } END { print count + 0 }')
     awk -v volumes="$volumes" '/^  replicas:/ && $2 < volumes { $0 = "  replicas: " volumes } { print }' "$file" |
       kubectl apply --filename - "$@"
     exit
@@ -141,3 +171,4 @@ EOF
   esac
 done
 trap - EXIT
+found_cluster "$@"

@@ -1,8 +1,7 @@
 # Three initial nodes and the nodes that join later, each with its own volume. See docs/operations/kubernetes.md.
 # Apply this file with apply.sh, which keeps the number of pods and stops one pod at a time, and before autoscale.yaml.
-# To secure the cluster, create credentials (docs/operations/security.md):
+# The nodes do not start without credentials (docs/operations/security.md):
 #   kvbus keygen && kubectl create secret generic kvbus-keys --from-file=keys
-# Without credentials, traffic is not encrypted. Use a NetworkPolicy to restrict who may connect.
 apiVersion: v1
 kind: Service
 metadata:
@@ -86,7 +85,6 @@ spec:
                 # If the volume belongs to a node that has left the cluster, empty it and join as a new node.
                 export KVBUS_CLUSTER__REJOIN=true
               fi
-              if [ -e /keys/cluster.key ]; then export KVBUS_SECURITY__KEYS=/keys; fi
               if [ -n "$ADOPT_TOKEN" ] && [ -e "$KVBUS_NODE__DATA_DIR/node.json" ]; then
                 kvbus adopt --config /dev/null --token="$ADOPT_TOKEN"
               fi
@@ -104,10 +102,6 @@ spec:
             - name: KVBUS_CLUSTER__COPYSETS
               valueFrom:
                 configMapKeyRef: { name: kvbus-placement, key: copysets, optional: true }
-            # Create this ConfigMap after the first start, so that pods without data never found a new cluster.
-            - name: KVBUS_CLUSTER__EXISTING
-              valueFrom:
-                configMapKeyRef: { name: kvbus-existing, key: existing, optional: true }
             # If the first three pods have all lost their volumes, this ConfigMap names a pod that still has its data.
             - name: JOIN_THROUGH
               valueFrom:
@@ -121,8 +115,9 @@ spec:
             - { name: KVBUS_LISTEN__PEER, value: "tcp://*:7401" }
             - { name: KVBUS_LISTEN__GOSSIP, value: "tcp://*:7402" }
             - { name: KVBUS_LISTEN__HTTP, value: "*:7403" }
-            # This setting does not open a volume that has had credentials. Its node refuses to start without the Secret.
-            - { name: KVBUS_SECURITY__INSECURE, value: "true" }
+            # For an open cluster, in which every pod of every namespace can read and write all data, replace the next
+            # line with: - { name: KVBUS_SECURITY__INSECURE, value: "true" }
+            - { name: KVBUS_SECURITY__KEYS, value: /keys }
             - name: FIRST_MEMBERS
               value: |
                 [
@@ -155,6 +150,7 @@ spec:
             - { name: keys, mountPath: /keys, readOnly: true }
       volumes:
         - name: keys
+          # The Secret is optional only for an open cluster. Otherwise a node without it refuses to start.
           secret: { secretName: kvbus-keys, optional: true, defaultMode: 0400 }
   volumeClaimTemplates:
     - metadata:

@@ -35,6 +35,7 @@ class Namespace:
         self.plane = plane
         self.name = f"data-{next(_numbers)}"
         self.kubectl("create", "namespace", self.name)
+        self.kubectl("create", "secret", "generic", "kvbus-keys")
 
     def kubectl(self, *arguments, check=True):
         return self.plane.run("kubectl", "--namespace", self.name, *arguments, check=check)
@@ -129,10 +130,21 @@ def test_the_apply_script_keeps_the_number_of_pods(namespace, installed):
     assert namespace.claims() == claims
 
 
-def test_the_apply_script_creates_three_pods(namespace):
-    namespace.plane.run("kubernetes/apply.sh", "--namespace", namespace.name)
+def test_the_apply_script_creates_three_pods_and_founds_the_cluster_once(namespace):
+    command = [CHECKOUT / "kubernetes/apply.sh", "--namespace", namespace.name]
+    with subprocess.Popen(command, env=namespace.plane.environment, stdout=subprocess.PIPE, text=True) as interrupted:
+        assert any(line.startswith("waiting until kvbus-0 runs") for line in interrupted.stdout)
+        interrupted.kill()
     assert namespace.replicas == 3
     assert namespace.get("configmap", "kvbus-placement")["data"] == {"copysets": "true"}
+    namespace.wait_for_pods(3)
+    state = {"name": "kvbus", "state": {"running": {"startedAt": "2027-01-01T00:00:00Z"}}}
+    patch = json.dumps({"status": {"containerStatuses": [state]}})
+    for number in range(3):
+        namespace.kubectl("patch", "pod", f"kvbus-{number}", "--subresource=status", "--patch", patch)
+    # There is no kubelet, so the command in the first pod fails.
+    assert "touch /data/NEW_CLUSTER" in namespace.plane.run(*command, check=False).stderr
+    namespace.plane.run(*command)
 
 
 def test_the_apply_script_gives_no_copysets_to_existing_volumes(namespace):

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from kvbus.config.loader import load_config
+from kvbus.security.new_keys import make_cluster
 from tests.kubernetes_packages import VERSIONS, validator
 from tests.programs import output_of, run_program
 from tests.tidy.tree import CHECKOUT
@@ -44,6 +45,25 @@ def environment(container: dict[str, Any]) -> dict[str, str]:
     return variables
 
 
+def with_secret(variables: dict[str, str], folder: Path) -> dict[str, str]:
+    """Return the variables with credentials in ``folder`` in place of the Secret's volume."""
+    make_cluster(folder / "keys")
+    return variables | {"KVBUS_SECURITY__KEYS": f"{folder}{variables['KVBUS_SECURITY__KEYS']}"}
+
+
+def test_node_starts_without_the_secret_only_after_the_edit_for_an_open_cluster(tmp_path: Path) -> None:
+    variables = environment(of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0])
+    variables |= {"KVBUS_NODE__NAME": "kvbus-0", "KVBUS_NODE__DATA_DIR": str(tmp_path)}
+    assert "KVBUS_SECURITY__INSECURE" not in variables
+    # The volume of a missing Secret is an empty directory.
+    missing = os.environ | variables | {"KVBUS_SECURITY__KEYS": str(tmp_path)}
+    done = run_program(sys.executable, "-m", "kvbus", "node", "--config", os.devnull, env=missing)
+    assert (done.returncode, "cluster.key" in done.stderr) == (1, True)
+    del variables["KVBUS_SECURITY__KEYS"]
+    (edit,) = re.findall(r'# line with: - { name: (\w+), value: "(\w+)" }', (FOLDER / "kvbus.yaml").read_text("utf-8"))
+    assert load_config(Path(os.devnull), variables | dict([edit])).insecure
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_manifest_matches_the_kubernetes_schemas(version: str) -> None:
     for each in documents():
@@ -68,9 +88,9 @@ def test_unknown_manifest_key_is_detected() -> None:
         ("kvbus-3", "kvbus-3", 1, 3),
     ],
 )
-def test_each_pod_has_valid_node_settings(pod: str, through: str | None, members: int, join: int) -> None:
+def test_each_pod_has_valid_node_settings(pod: str, through: str | None, members: int, join: int, tmp_path) -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
-    variables = environment(container) | ({"JOIN_THROUGH": through} if through else {})
+    variables = with_secret(environment(container), tmp_path) | ({"JOIN_THROUGH": through} if through else {})
     (script,) = container["args"]
     begin, end = script.split("exec kvbus node --config /dev/null")
     assert not end.strip()
@@ -117,9 +137,11 @@ def test_every_port_listens_on_ipv4_and_ipv6() -> None:
     assert "--http=*:7404" in autoscaler["args"]
 
 
-def test_clients_are_given_names_that_resolve_in_every_namespace() -> None:
+def test_clients_are_given_names_that_resolve_in_every_namespace(tmp_path: Path) -> None:
     container = of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0]
-    config = load_config(Path("/dev/null"), environment(container) | {"KVBUS_NODE__NAME": "kvbus-0"})
+    config = load_config(
+        Path("/dev/null"), with_secret(environment(container), tmp_path) | {"KVBUS_NODE__NAME": "kvbus-0"}
+    )
     assert config.client_domain == "data.svc"
     assert of_kind("Service")["spec"]["publishNotReadyAddresses"] is True
 
