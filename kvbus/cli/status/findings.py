@@ -218,6 +218,14 @@ def _distance(seconds: float) -> str:
 
 def _refusals(survey: Survey) -> Iterator[Finding]:
     reports = [report for report in survey.reports.values() if report.stats]
+    if not reports:
+        # The fault may lie between this machine and the cluster.
+        return
+    running = {
+        node.name
+        for node in survey.members
+        if survey.reports[node.name].stats or (node.status == "up" and not node.is_hung)
+    }
     owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
     for name, keyspace in cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"]).items():
         capabilities = keyspace_capabilities(survey.hello, name)
@@ -232,7 +240,7 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
                     " that has their newest writes; start the members that are down, or, if they were force-removed, "
                 )
                 reason += "restart the witness with an empty data directory"
-            elif 2 * len(reports) <= len(survey.members):
+            elif 2 * len(running) <= len(survey.members):
                 reason += f"; {SALVAGE_ADVICE}"
         elif capabilities.uses_quorums:
             refused = {
@@ -241,7 +249,6 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
             reason = "too few of their replicas are reachable"
         elif capabilities.replicas is not None:
             nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
-            running = {report.hello["node"] for report in reports}
             rows = [row[: capabilities.replicas] for row in owners]
             refused = {"reads and writes": sum(all(nodes[i]["name"] not in running for i in row) for row in rows)}
             reason = "none of their replicas is reachable"

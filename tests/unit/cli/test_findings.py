@@ -119,13 +119,28 @@ def test_isolated_nodes_view_does_not_affect_other_members() -> None:
 
 
 def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
-    members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3")]
+    members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3", "down", ("n1",))]
     assert findings_for({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
         "n2 is suspect: it does not answer, and n1 cannot reach it",
-        "n3 does not answer",
+        "n3 is down: it does not answer, and n1 cannot reach it",
         "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader; "
         + SALVAGE_ADVICE,
     ]
+
+
+def test_no_keyspace_is_blamed_if_no_report_arrives() -> None:
+    hello = {"keyspaces": {"default": AP, "bank": {"mode": "cp", "n": 3}}}
+    members, reports = [view(name) for name in NAMES], dict.fromkeys(NAMES, NodeReport())
+    found = findings(Survey("n1", hello, account("n1").topology, members, reports))
+    assert [each.message for each in found] == [f"{name} does not answer" for name in NAMES]
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_members_that_answer_only_their_peers_need_no_salvage(is_hung) -> None:
+    members = [view("n1"), *(replace(view(name), is_hung=is_hung) for name in ("n2", "n3"))]
+    *_, refusal = findings_for({"bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None)))
+    assert refusal.startswith("keyspace bank rejects")
+    assert (SALVAGE_ADVICE in refusal) == is_hung
 
 
 def test_missing_replicas_are_reported_by_the_node_that_lacks_them() -> None:
