@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +17,9 @@ from kvbus.local.folder import PORTS_PER_NODE, ClusterFolder, LocalNode, planned
 from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import check_ports
+from kvbus.local.process import module_environment
 from kvbus.local.toml_writer import toml_text
+from kvbus.system.folders import write_durably
 from kvbus.system.shell_quoting import shell_word
 
 _LINGER_SECONDS = 2.0
@@ -144,13 +145,13 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
         "cluster": {**shared, "join": [each.client for each in running]},
     }
     Path(node.data_dir).mkdir(parents=True)
-    Path(node.config).write_text(toml_text(settings), encoding="utf-8")
-    return load_config(Path(node.config), os.environ)
+    write_durably(Path(node.config), toml_text(settings).encode())
+    return load_config(Path(node.config), module_environment())
 
 
 def _next_dc(nodes: list[LocalNode]) -> str | None:
     """Return the data centre for a new node, or None if ``replicas`` is not set per data centre."""
-    configs = [load_config(Path(node.config), os.environ) for node in nodes]
+    configs = [load_config(Path(node.config), module_environment()) for node in nodes]
     replicas = (newest_document(nodes) or configs[0]).replicas
     if isinstance(replicas, int):
         return None

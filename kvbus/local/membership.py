@@ -11,6 +11,7 @@ from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.local.folder import LocalNode
 from kvbus.local.toml_writer import toml_text
 from kvbus.node.topology_file import document_in
+from kvbus.system.folders import write_durably
 
 
 def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
@@ -42,7 +43,7 @@ def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
     if others and ("join" in cluster or founders.isdisjoint(each.name for each in others)):
         cluster.pop("initial_members", None)
         cluster["join"] = [each.client for each in sorted(others, key=lambda each: not each.is_running())]
-        Path(node.config).write_text(toml_text({**settings, "cluster": cluster}), encoding="utf-8")
+        write_durably(Path(node.config), toml_text({**settings, "cluster": cluster}).encode())
 
 
 def _document(node: LocalNode) -> Document | None:

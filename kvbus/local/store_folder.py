@@ -20,10 +20,11 @@ from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
 from kvbus.local.launch import READY_SECONDS, StartError, is_serving, readiness
 from kvbus.local.ports import PortBlock
-from kvbus.local.process import last_line, python_executable
+from kvbus.local.process import last_line, module_environment, python_executable
 from kvbus.local.store_keeper import CLOSE_SECONDS, RESTART_SECONDS, USERS_FILE, is_at, is_held, start_keeper
 from kvbus.security.key_files import read_table
-from kvbus.system.folders import make_folder, sync_file, sync_folder
+from kvbus.system.folders import make_folder, rename_durably, sync_folder
+from kvbus.system.git_ignore import GITIGNORE, ignore_secrets
 from kvbus.system.ownership import inherit_owners
 from kvbus.system.shell_quoting import shell_word
 
@@ -31,7 +32,6 @@ _POLL_SECONDS = 0.01
 _PRIVATE_MODE = 0o700
 _EXIT_SECONDS = 5.0
 """A node whose directory was moved exits within this time."""
-_GITIGNORE = ".gitignore"
 
 
 class StoreFolder:
@@ -143,8 +143,8 @@ class StoreFolder:
             self._cluster.nodes()
             return
         names = {*os.listdir(self._path)} - {"lost+found", ".gitkeep"}
-        if _GITIGNORE in names and b"*" in (self._path / _GITIGNORE).read_bytes().split():
-            names.remove(_GITIGNORE)
+        if GITIGNORE in names and b"*" in (self._path / GITIGNORE).read_bytes().split():
+            names.remove(GITIGNORE)
         if names and USERS_FILE not in names:
             raise ConfigError(f"{self._path} is not a store, and it contains {min(names)!r}; choose an empty directory")
 
@@ -209,18 +209,16 @@ class StoreFolder:
         from kvbus.local.config_files import KEYS, write_configs
         from kvbus.security.new_keys import make_cluster
 
-        if not (self._path / _GITIGNORE).exists():
-            (self._path / _GITIGNORE).write_text("# This store holds secret keys.\n*\n", encoding="utf-8")
+        ignore_secrets(self._path, "*")
         node.folder.mkdir(mode=_PRIVATE_MODE, exist_ok=True)
         if not (self._path / KEYS).exists():
             staged = self._path / f"{KEYS}.new"
             shutil.rmtree(staged, ignore_errors=True)
             make_cluster(staged)
-            for file in staged.iterdir():
-                sync_file(file)
-            sync_folder(staged)
-            staged.rename(self._path / KEYS)
-        write_configs([node], mode=None, extra=None, environ=os.environ, secure=True, keyspaces=keyspaces)
+            # Deleting the store's own file must be enough to commit the store.
+            (staged / GITIGNORE).unlink()
+            rename_durably(staged, self._path / KEYS)
+        write_configs([node], mode=None, extra=None, environ=module_environment(), secure=True, keyspaces=keyspaces)
         sync_folder(node.folder)
         self._cluster.write([node])
         sync_folder(self._path)
@@ -238,7 +236,7 @@ class StoreFolder:
             from kvbus.local.config_files import relocated_nodes, write_configs
 
             relocated_nodes(self._cluster)
-            write_configs([node], mode=None, extra=None, environ=os.environ)
+            write_configs([node], mode=None, extra=None, environ=module_environment())
             self._cluster.write([node])
         return node
 

@@ -24,6 +24,8 @@ from kvbus.security.key_files import (
     cluster_keys,
     read_table,
 )
+from kvbus.system.folders import durable_file, make_folder, rename_durably
+from kvbus.system.git_ignore import GITIGNORE, ignore_secrets
 from kvbus.system.text_files import decoded
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -37,14 +39,16 @@ def make_cluster(folder: Path) -> None:
 
     Raises:
         ConfigError: The directory already contains credentials.
-        OSError: A file cannot be written. No files are left behind.
+        OSError: A file cannot be written. No credentials are left behind.
     """
     for name in (CLUSTER_FILE, CLIENTS_FILE, f"{FIRST_CLIENT}.key"):
         if (folder / name).exists():
             raise ConfigError(f"{folder / name} already exists; name a client to add, or use another --keys")
     is_new = not folder.exists()
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folder(folder, 0o700)
     try:
+        # The second pattern covers the temporary files that a crash leaves.
+        ignore_secrets(folder, "/*.key", "/*.key.*")
         _write_cluster_file(folder, [_new_pair()])
         _write(folder / CLIENTS_FILE, _CLIENTS_HEADER, _PUBLIC_MODE)
         add_client(folder, FIRST_CLIENT, "admin", ())
@@ -54,6 +58,7 @@ def make_cluster(folder: Path) -> None:
             (folder / name).unlink(missing_ok=True)
         if is_new:
             with suppress(OSError):
+                (folder / GITIGNORE).unlink(missing_ok=True)
                 folder.rmdir()
         raise
 
@@ -158,7 +163,7 @@ def _install_client_key(folder: Path, name: str, key_pair: KeyPair, clients: str
     except BaseException:
         staged.unlink(missing_ok=True)
         raise
-    staged.replace(path)
+    rename_durably(staged, path)
     return path
 
 
@@ -184,24 +189,17 @@ def _write_clients(folder: Path, text: str) -> None:
     except ConfigError as error:
         staged.unlink()
         raise ConfigError(str(error).replace(str(staged), str(path))) from None
-    staged.replace(path)
+    rename_durably(staged, path)
 
 
 def _write(path: Path, text: str, mode: int = _SECRET_MODE, *, replaces: Path | None = None) -> None:
-    """Write a file atomically, so that it is never visible with partial contents or the wrong permissions.
+    """Write a file atomically and durably, so that it never has partial contents or the wrong permissions.
 
     ``replaces`` is the file that the caller will replace with the new one, if that is not ``path`` itself.
     """
-    staged = path.with_name(f"{path.name}.tmp")
-    staged.unlink(missing_ok=True)
-    try:
-        with os.fdopen(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as file:
-            _keep_readers(replaces or path, file.fileno(), mode)
-            file.write(text)
-        staged.replace(path)
-    except BaseException:
-        staged.unlink(missing_ok=True)
-        raise
+    with durable_file(path, mode) as file:
+        _keep_readers(replaces or path, file.fileno(), mode)
+        file.write(text.encode())
 
 
 def _keep_readers(replaced: Path, descriptor: int, mode: int) -> None:

@@ -4,17 +4,75 @@ from __future__ import annotations
 
 import os
 import sys
-from errno import EINVAL, ENOTSUP, ENOTTY
+from collections.abc import Generator
+from contextlib import contextmanager
+from errno import EACCES, EINVAL, ENOTSUP, ENOTTY
+from functools import partial
 from pathlib import Path
+from typing import IO
 
 
-def make_folder(folder: Path) -> None:
-    """Create ``folder`` and its missing parents, and fsync the parent of each new directory."""
+def make_folder(folder: Path, mode: int = 0o777) -> None:
+    """Create ``folder`` with ``mode``, create its missing parents, and fsync the parent of each new directory."""
     if folder.is_dir():
         return
     make_folder(folder.parent)
-    folder.mkdir(exist_ok=True)
-    sync_folder(folder.parent)
+    folder.mkdir(mode, exist_ok=True)
+    _sync_entries(folder.parent)
+
+
+def write_durably(path: Path, data: bytes) -> None:
+    """Create or replace a file. See :func:`durable_file`."""
+    with durable_file(path) as file:
+        file.write(data)
+
+
+@contextmanager
+def durable_file(path: Path, mode: int = 0o666) -> Generator[IO[bytes]]:
+    """Yield a new file, which atomically and durably replaces ``path`` if the block succeeds.
+
+    Raises:
+        OSError: The file cannot be written. The error names ``path``.
+    """
+    staged = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        staged.unlink(missing_ok=True)
+        with open(staged, "xb", opener=partial(os.open, mode=mode)) as file:
+            yield file
+            file.flush()
+            sync_descriptor(file.fileno())
+        rename_durably(staged, path)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from error
+    finally:
+        staged.unlink(missing_ok=True)
+
+
+def rename_durably(source: Path, target: Path) -> None:
+    """Rename a file or directory whose contents are durable, and fsync the directory of ``target``."""
+    os.replace(source, target)
+    _sync_entries(target.parent)
+
+
+def _sync_entries(folder: Path) -> None:
+    try:
+        sync_folder(folder)
+    except OSError as error:
+        # A user may write to a directory that is not readable, and some shared folders cannot fsync a directory.
+        if error.errno not in (EACCES, EINVAL):
+            raise
+
+
+def sync_tree(path: Path) -> None:
+    """Make a file, or a directory with all its contents, durable. Symbolic links are not followed."""
+    if path.is_symlink():
+        return
+    if path.is_dir():
+        for entry in path.iterdir():
+            sync_tree(entry)
+        _sync_entries(path)
+    else:
+        sync_file(path)
 
 
 def sync_folder(folder: Path) -> None:
@@ -31,7 +89,8 @@ def sync_folder(folder: Path) -> None:
 
 def sync_file(path: Path) -> None:
     """Make the contents of a file durable."""
-    with path.open("rb") as file:
+    # Windows flushes only a file that is open for writing.
+    with path.open("r+b" if sys.platform == "win32" else "rb") as file:
         sync_descriptor(file.fileno())
 
 

@@ -16,7 +16,7 @@ from typing import IO, cast
 
 from kvbus.client.replies import HoldsCollection, ScanEntry
 from kvbus.system.byte_text import escape_json_controls
-from kvbus.system.folders import sync_descriptor
+from kvbus.system.folders import durable_file
 from kvbus.transfer.csv_tables import table_rows
 from kvbus.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, Record, Version, record_line
 
@@ -86,30 +86,20 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
         return
     is_compressed = path.suffix == ".gz"
     path = path.resolve()
-    part = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        replaced = path.stat() if path.exists() else None
-        # When replacing a file, keep the new one private until it has the old permissions. A reader that opened the
-        # file before the chmod would keep its access.
-        part.touch(0o666 if replaced is None else 0o600)
-        with part.open("wb") as file:
-            # On Windows, a file inherits its permissions from the directory.
-            if replaced is not None and sys.platform != "win32":
-                _copy_permissions(replaced, file.fileno())
-            if is_compressed:
-                from gzip import GzipFile
+    replaced = path.stat() if path.exists() else None
+    # When replacing a file, keep the new one private until it has the old permissions. A reader that opened the file
+    # before the chmod would keep its access.
+    with durable_file(path, 0o666 if replaced is None else 0o600) as file:
+        # On Windows, a file inherits its permissions from the directory.
+        if replaced is not None and sys.platform != "win32":
+            _copy_permissions(replaced, file.fileno())
+        if is_compressed:
+            from gzip import GzipFile
 
-                with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
-                    yield cast("IO[bytes]", packed)
-            else:
-                yield file
-            file.flush()
-            sync_descriptor(file.fileno())
-        os.replace(part, path)
-    except OSError as error:
-        raise OSError(error.errno, error.strerror, str(path)) from error
-    finally:
-        part.unlink(missing_ok=True)
+            with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
+                yield cast("IO[bytes]", packed)
+        else:
+            yield file
 
 
 def _copy_permissions(source: os.stat_result, descriptor: int) -> None:

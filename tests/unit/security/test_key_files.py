@@ -41,7 +41,7 @@ def test_new_client_is_listed_with_its_role_and_has_the_cluster_public_key(keys:
 
 
 def test_secret_files_are_readable_only_by_their_owner(keys: Path) -> None:
-    modes = {path.name: path.stat().st_mode & 0o777 for path in keys.iterdir()}
+    modes = {path.name: path.stat().st_mode & 0o777 for path in keys.glob("[!.]*")}
     assert modes == {"admin.key": 0o600, "shop.key": 0o600, "cluster.key": 0o600, "clients.toml": 0o644}
     (keys / "shop.key").chmod(0o640)
     with pytest.raises(ConfigError, match="can be read by others; restrict it with: chmod 600"):

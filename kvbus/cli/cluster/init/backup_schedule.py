@@ -18,6 +18,8 @@ from kvbus.cli.cluster.init.templates import KUBERNETES, monitoring_folder
 from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
 from kvbus.security.key_files import FIRST_CLIENT
+from kvbus.system.folders import write_durably
+from kvbus.system.git_ignore import ignore_secrets
 
 SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-backup.timer", "backup.env"
 CRON_JOB_FILE = "backup.yaml"
@@ -115,6 +117,8 @@ def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> 
         _render(staged / SERVICE_FILE, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
         _render(staged / TIMER_FILE)
         check_absent(machine_folder, [path.name for path in staged.iterdir()])
+        if location.is_bucket:
+            ignore_secrets(machine_folder, f"/{ENVIRONMENT_FILE}")
     return machine_folder
 
 
@@ -150,4 +154,4 @@ def write_backup_rule(folder: Path) -> Path | None:
 
 def _render(path: Path, **values: str) -> None:
     template = files("kvbus.cli.cluster.init").joinpath(path.name).read_text(encoding="utf-8")
-    path.write_text(f"{Template(template).substitute(values).rstrip()}\n", encoding="utf-8")
+    write_durably(path, f"{Template(template).substitute(values).rstrip()}\n".encode())

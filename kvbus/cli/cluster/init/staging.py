@@ -8,6 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvbus.errors import ConfigError
+from kvbus.system.folders import make_folder, rename_durably, sync_tree
 
 
 def check_absent(folder: Path, names: Iterable[str]) -> None:
@@ -23,19 +24,20 @@ def check_absent(folder: Path, names: Iterable[str]) -> None:
 
 @contextmanager
 def staging(folder: Path) -> Generator[Path]:
-    """Yield an empty directory, whose contents move into ``folder`` if the block succeeds.
+    """Yield an empty directory, whose contents move durably into ``folder`` if the block succeeds.
 
     A subdirectory that exists in both is merged.
     """
     is_new = not folder.exists()
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_folder(folder, 0o700)
     try:
         with TemporaryDirectory(dir=folder, prefix=".new-") as staged:
             yield Path(staged)
+            sync_tree(Path(staged))
             for path in sorted(Path(staged).iterdir()):
                 is_merged = path.is_dir() and (folder / path.name).is_dir()
                 for each in sorted(path.iterdir()) if is_merged else [path]:
-                    each.replace(folder / each.relative_to(staged))
+                    rename_durably(each, folder / each.relative_to(staged))
     except BaseException:
         if is_new:
             with suppress(OSError):

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvbus.errors import ConfigError
+from kvbus.system.folders import write_durably
 
 MONITORING, KUBERNETES = "monitoring", "kubernetes"
 MOVED_MONITORING = "monitoring-files"
@@ -53,7 +54,7 @@ def has_own_targets(folder: Path) -> bool:
 def write_targets(folder: Path, targets: Sequence[str]) -> None:
     """Replace the list of addresses that Prometheus scrapes."""
     heading = f"{_TARGETS_HEADING} kvbus init rewrites this file when it adds or replaces a machine.\n"
-    (folder / TARGETS_FILE).write_text(f"{heading}- targets: {json.dumps(targets)}\n", encoding="utf-8")
+    write_durably(folder / TARGETS_FILE, f"{heading}- targets: {json.dumps(targets)}\n".encode())
 
 
 def write_kubernetes(folder: Path) -> None:

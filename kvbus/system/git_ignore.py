@@ -1,0 +1,17 @@
+"""The ``.gitignore`` that keeps generated secrets out of a repository."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvbus.system.folders import write_durably
+
+GITIGNORE = ".gitignore"
+
+
+def ignore_secrets(folder: Path, *patterns: str) -> None:
+    """Add each missing pattern to the ``.gitignore`` of ``folder``. Call this before writing the secrets."""
+    path = folder / GITIGNORE
+    lines = path.read_bytes().splitlines() if path.exists() else []
+    if missing := [pattern for pattern in map(str.encode, patterns) if pattern not in lines]:
+        write_durably(path, b"\n".join([*lines, b"# These files hold secrets.", *missing, b""]))
