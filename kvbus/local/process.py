@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -18,6 +20,11 @@ LOG_VARIABLE = "KVBUS_LOG"
 
 The node rotates the file itself, because the command that started the node has long exited.
 """
+_NOT_INHERITED = re.compile(
+    "NOTIFY_SOCKET|WATCHDOG_(USEC|PID)"
+    "|KVBUS_(NODE__(?!FAILURE_TIMEOUT_MS).*|LISTEN__.*|CLUSTER__(INITIAL_MEMBERS|JOIN|REJOIN))",
+    re.IGNORECASE,
+)
 _FLAGS = 6
 _PF_EXITING = 0x4
 _PF_KTHREAD = 0x200000
@@ -54,12 +61,17 @@ def module_command(module: str, *arguments: str) -> list[str]:
 def module_environment() -> dict[str, str]:
     """Return the environment for :func:`module_command`.
 
-    If kvbus was imported from the current directory, that directory is added to ``PYTHONPATH``.
+    It lacks the variables that address this process's service manager, and those that would replace a local node's
+    name, directory, addresses or cluster. If kvbus was imported from the current directory, that directory is added to
+    ``PYTHONPATH``.
     """
+    environment = {name: value for name, value in os.environ.items() if not _NOT_INHERITED.fullmatch(name)}
     root = str(Path(__file__).parents[2])
-    if root != os.getcwd():
-        return dict(os.environ)
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), root)))}
+    # The current directory may have been deleted.
+    with suppress(FileNotFoundError):
+        if root == os.getcwd():
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), root)))
+    return environment
 
 
 class DetachedProcess(subprocess.Popen[bytes]):
@@ -76,7 +88,7 @@ def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Pop
 
     ``within`` is a command prefix that execs the node in another context, such as a network namespace.
     """
-    with log.open("ab") as out:
+    with open(log, "ab", opener=partial(os.open, mode=0o600)) as out:
         return DetachedProcess(
             [*within, *module_command("kvbus", "node", "--config", str(config))],
             env={**module_environment(), LOG_VARIABLE: str(log)},

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -21,7 +20,7 @@ from kvbus.local.config_files import KEYS, write_configs
 from kvbus.local.folder import PORTS_PER_NODE, LocalNode, planned_node
 from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.ports import PortBlock
-from kvbus.local.process import last_line
+from kvbus.local.process import last_line, module_environment
 from kvbus.local.toml_writer import toml_text
 from kvbus.local.watchdog import Watchdog
 from kvbus.security.key_files import FIRST_CLIENT
@@ -230,9 +229,8 @@ class TemporaryCluster:
             extra = self.folder / "keyspaces.toml"
             tables = {name: dict(settings) for name, settings in self._keyspaces.items()}
             extra.write_text(toml_text({"keyspaces": tables}), encoding="utf-8")
-        write_configs(list(self.nodes.values()), mode=None, extra=extra, environ=os.environ, secure=self._secure,
-            sites=self._sites,
-        )  # fmt: skip
+        nodes, environ = list(self.nodes.values()), module_environment()
+        write_configs(nodes, mode=None, extra=extra, environ=environ, secure=self._secure, sites=self._sites)
         if self._secure:
             self.key = str(self.folder / KEYS / f"{FIRST_CLIENT}.key")
 

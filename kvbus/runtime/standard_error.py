@@ -102,7 +102,7 @@ class BackgroundWriter(RawIOBase):
         if not os.path.samestat(os.stat(file), os.fstat(self._target)):
             # The directory was moved, so this path may now be another process's file.
             return
-        new_file = os.open(f"{file}.new", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+        new_file = os.open(f"{file}.new", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             os.replace(file, f"{file}.old")
             os.replace(f"{file}.new", file)

@@ -1,6 +1,7 @@
-"""The owner of the files that root creates in another user's directory.
+"""Who owns a node's files, and who may read them.
 
-As in SQLite, that user gets the files, because one run with ``sudo`` would otherwise lock the user out.
+As in SQLite, the files that root creates in another user's directory go to that user, because one run with ``sudo``
+would otherwise lock the user out.
 """
 
 from __future__ import annotations
@@ -8,7 +9,22 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from pathlib import Path
-from stat import S_ISDIR
+from stat import S_IMODE, S_IRWXG, S_IRWXO, S_ISDIR, S_ISGID, S_ISVTX
+
+_FS_GROUP_BITS = S_ISGID | S_IRWXG
+"""Kubernetes gives these bits to a volume with ``fsGroup``. Without them, it changes every file at the next mount."""
+
+
+def make_private(folder: Path) -> None:
+    """Deny other users access to ``folder``, and thus to the files that are already in it.
+
+    A directory that this process may not change stays as it is, and so does one for all users, such as ``/tmp``.
+    """
+    mode = S_IMODE(folder.stat().st_mode)
+    denied = S_IRWXO if mode & _FS_GROUP_BITS == _FS_GROUP_BITS else S_IRWXO | S_IRWXG
+    if mode & denied and not mode & S_ISVTX:
+        with suppress(OSError):
+            folder.chmod(mode & ~denied)
 
 
 def inherit_owner(path: Path) -> None:

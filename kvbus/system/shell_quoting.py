@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 from shutil import which
@@ -23,4 +24,7 @@ def own_command() -> str:
     if which("kvbus"):
         return "kvbus"
     command = Path(sys.executable).with_name("kvbus")
-    return shell_word(command.relative_to(Path.cwd()) if command.is_relative_to(Path.cwd()) else command)
+    # The command may lie outside the current directory, which may also have been deleted.
+    with suppress(ValueError, FileNotFoundError):
+        command = command.relative_to(Path.cwd())
+    return shell_word(command)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -21,6 +20,7 @@ from kvbus.errors import ConfigError, KvbusError
 from kvbus.local.folder import PORTS_PER_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, ephemeral_overlap, free_base_port
+from kvbus.local.process import module_environment
 from kvbus.system.shell_quoting import own_command, shell_word
 
 if TYPE_CHECKING:
@@ -112,7 +112,9 @@ def up(
                     raise
                 # The nodes accept another mode only for an empty keyspace. They start with the old one and switch.
                 with _rollback_on_failure(cluster_folder, before, saved_configs):
-                    write_configs(chosen, mode=mode, extra=config, environ=os.environ, secure=secure, frozen=switches)
+                    write_configs(
+                        chosen, mode=mode, extra=config, environ=module_environment(), secure=secure, frozen=switches
+                    )
                     _launch(cluster_folder, chosen)
             # The cluster can differ from the request only if a file does, or if a stored topology overrides the files.
             if wanted and (switches or newest_document(chosen) is not None):
@@ -306,7 +308,7 @@ def _prepare_nodes(
     check_ports(planned)
     if base_port is not None:
         _warn_of_ephemeral_ports(range(base_port, base_port + PORTS_PER_NODE * len(planned)))
-    write_configs(planned, mode=mode, extra=config, environ=os.environ, secure=secure, sites=sites)
+    write_configs(planned, mode=mode, extra=config, environ=module_environment(), secure=secure, sites=sites)
     return planned
 
 

@@ -31,10 +31,16 @@ def node(config: ConfigOption) -> None:
 
     exclude_cwd_from_child_imports()
     with report_errors(Output.TABLE):
-        settings = load_config(config, os.environ)
+        # The node must outlive its working directory, without which no worker process could start. The settings have
+        # absolute paths, but a path with ".." would still lead through that directory.
+        settings = load_config(config.parent.resolve() / config.name if ".." in config.parts else config, os.environ)
+        log_file = os.path.abspath(os.environ[LOG_VARIABLE]) if os.environ.get(LOG_VARIABLE) else None
         from kvbus.runtime.server import run_node
 
-        code = run_node(settings, os.environ.get(LOG_VARIABLE))
+        os.chdir("/")
+        # This covers the files that an engine's library creates.
+        os.umask(0o077)
+        code = run_node(settings, log_file)
     raise typer.Exit(code)
 
 

@@ -18,7 +18,7 @@ from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp
 from kvbus.runtime.disk.writeback import start_writeback
 from kvbus.runtime.open_files import max_read_files
 from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
-from kvbus.system.ownership import inherit_owner
+from kvbus.system.ownership import inherit_owner, make_private
 
 _LOCK_NAME = "LOCK"
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 10, 0.05
@@ -87,7 +87,7 @@ class OsFolder:
         """Create a file for appending. See :meth:`kvbus.ports.disk.Disk.create`."""
         target = self._path(path)
         self._make_parent(target)
-        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         inherit_owner(target)
         return OsAppendFile(descriptor, fill_step_bytes)
 
@@ -116,7 +116,7 @@ class OsFolder:
         target = self._path(path)
         temporary = target.with_name(target.name + _TEMPORARY_SUFFIX)
         self._make_parent(target)
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         inherit_owner(temporary)
         try:
             _write_all(descriptor, data, 0)
@@ -174,7 +174,7 @@ class OsFolder:
 class OsDisk(OsFolder):
     """A :class:`~kvbus.ports.disk.Disk` in the directory ``root``, which is locked until :meth:`close`.
 
-    The directory is created if it does not exist.
+    The directory is created if it does not exist, and other users lose their access to it.
 
     Raises:
         ConfigError: Another process holds the lock.
@@ -185,7 +185,7 @@ class OsDisk(OsFolder):
         super().__init__(root)
         make_folder(self._root)
         self._stamp_path = str(self._root / STAMP_NAME)
-        self._lock = os.open(self._root / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._lock = os.open(self._root / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             _acquire_lock(self._lock)
         except BlockingIOError as error:
@@ -194,6 +194,7 @@ class OsDisk(OsFolder):
                 f"{self._root} is used by another process: stop it, or give this node a data directory of its own"
             ) from error
         inherit_owner(self._root / _LOCK_NAME)
+        make_private(self._root)
         # The open descriptor keeps other files from getting this inode number.
         self._lock_status = os.fstat(self._lock)
 

@@ -54,7 +54,7 @@ def recreate_stamp_file(path: str) -> None:
         finally:
             os.close(descriptor)
         os.unlink(path)
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644))
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
 def _load_statx() -> Callable[[int], int | None]:
