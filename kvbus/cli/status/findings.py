@@ -224,7 +224,7 @@ def _refusals(survey: Survey) -> Iterator[Finding]:
     running = {
         node.name
         for node in survey.members
-        if survey.reports[node.name].stats or (node.status == "up" and not node.is_hung)
+        if survey.reports[node.name].stats or (node.link == "up" and not node.is_hung)
     }
     owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
     for name, keyspace in cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"]).items():

@@ -119,10 +119,10 @@ def test_isolated_nodes_view_does_not_affect_other_members() -> None:
 
 
 def test_leaderless_partitions_are_reported_as_unavailable_keys() -> None:
-    members = [view("n1"), view("n2", "suspect", ("n1",)), view("n3", "down", ("n1",))]
+    members = [view("n1"), view("n2", "suspect", ("n1",), link="silent"), view("n3", link="down")]
     assert findings_for({"default": AP, "bank": {"mode": "cp", "n": 3}}, members, account("n1", leaders=(0, None))) == [
         "n2 is suspect: it does not answer, and n1 cannot reach it",
-        "n3 is down: it does not answer, and n1 cannot reach it",
+        "n3 does not answer",
         "keyspace bank rejects reads and writes of some keys: no majority of their replicas has a leader; "
         + SALVAGE_ADVICE,
     ]
