@@ -24,6 +24,7 @@ from kvbus.backup.survey import Survey
 from kvbus.backup.targets import (
     Target,
     check_targets,
+    creation_fields,
     prepare_targets,
     quorums_overlap,
     restore_quotas,
@@ -35,6 +36,8 @@ from kvbus.core.backup.page import Page
 from kvbus.core.capabilities import default_capabilities
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.keyspace_settings import higher_limits, option_words
+from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
+from kvbus.core.topology.replication_factor import NO_DEFAULT_QUORUMS, QUORUM_OPTIONS
 from kvbus.core.typed.values import decode_value
 from kvbus.core.typed.writes import MAX_ENCODED_BYTES, max_put_bytes
 from kvbus.errors import BadRequest, ClientError, ConfigError, NoQuorum, ReadOnly, TooLarge
@@ -113,6 +116,7 @@ class Restore:
             self._check_disks(survey, size_bytes, markers)
             targets = [with_overlapping_quorums(each, self.manifest.replicas, survey.replicas) for each in targets]
             for target in targets:
+                self._require_quorums(target, survey)
                 self._report_settings(target, survey)
             if extra_keys is not None and self.confirm_deletions is not None:
                 existing = [each.name for each in targets if each.name in survey.keyspaces]
@@ -263,6 +267,17 @@ class Restore:
             if entries.degraded:
                 raise NoQuorum(f"too few replicas could show that {name} is empty; {DEGRADED_ADVICE}")
 
+    def _lacks_quorums(self, target: Target, survey: Survey) -> bool:
+        """Return whether a majority of another layout would now make requests wait for remote data centres."""
+        quorums = [target.backup.settings.get(key) for key in ("r", "w")]
+        return survey.needs_quorums and self.manifest.replicas != survey.replicas and DEFAULT_QUORUM in quorums
+
+    def _require_quorums(self, target: Target, survey: Survey) -> None:
+        if target.name not in survey.keyspaces and self._lacks_quorums(target, survey):
+            fields = {key: value for key, value in creation_fields(target.backup).items() if key not in ("r", "w")}
+            command = f"kvbus keyspace add {target.name} {' '.join(option_words(fields))} {QUORUM_OPTIONS}"
+            raise BadRequest(f"{NO_DEFAULT_QUORUMS}; nothing was restored; first run: {command}")
+
     def _report_settings(self, target: Target, survey: Survey) -> None:
         """Report settings that will differ from those in the backup, and quorums that may have become too small."""
         name, wanted, replicas = target.name, target.backup.settings, survey.replicas
@@ -281,7 +296,10 @@ class Restore:
             )
         # Quorums that suited another replication factor are not worth recommending.
         is_portable = wanted == original and (self.manifest.replicas is not None or quorums_overlap(wanted, replicas))
-        keys = [key for key in wanted if settings.get(key) != wanted[key] and (is_portable or key not in ("r", "w"))]
+        skipped = () if is_portable and not self._lacks_quorums(target, survey) else ("r", "w")
+        keys = [
+            key for key in wanted if key not in skipped and not is_same_quorum(settings.get(key), wanted[key], replicas)
+        ]
         limits = higher_limits(target.backup, survey.keyspaces[name]) if name in survey.keyspaces else {}
         options = option_words({key: wanted[key] for key in keys} | limits)
         if options:

@@ -24,6 +24,7 @@ class Survey:
         node_ids: The ids of the members' data directories.
         replicas: The number of replicas of each partition.
         shares: The share of the partitions of which each member has a replica.
+        needs_quorums: Whether the cluster has no default for ``r`` and ``w``.
     """
 
     partitions: int
@@ -32,6 +33,7 @@ class Survey:
     node_ids: tuple[str, ...]
     replicas: int
     shares: Mapping[str, float] = field(default_factory=dict[str, float])
+    needs_quorums: bool = False
 
     def wall_ms(self, default: int) -> int:
         """Return the cluster's Unix time, or ``default`` if all members that replied run an earlier version."""
@@ -115,4 +117,5 @@ def survey_members(fields: Mapping[str, object] | None = None, *, only: str = ""
     node_ids = tuple(sorted(node["node_id"] for node in topology["nodes"] if node.get("node_id")))
     owned = Counter(topology["nodes"][node]["name"] for owners in topology["owners"] for node in owners)
     shares = {name: count / topology["partitions"] for name, count in owned.items()}
-    return Survey(topology["partitions"], replies, errors, node_ids, max(map(len, topology["owners"])), shares)
+    replicas, needs_quorums = max(map(len, topology["owners"])), bool(topology.get("needs_quorums"))
+    return Survey(topology["partitions"], replies, errors, node_ids, replicas, shares, needs_quorums)

@@ -95,7 +95,7 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
     bases: dict[str, int] = {}
     for name, _, backup in targets:
         existing = survey.keyspaces.get(name)
-        fields = _creation_fields(backup) if existing is None else {}
+        fields = creation_fields(backup) if existing is None else {}
         bases[name] = 0
         if _uses_rev_base(backup.mode, survey):
             highest = max(backup.max_rev, survey.highest_rev_base(name))
@@ -112,7 +112,7 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
     return survey
 
 
-def _creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
+def creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
     """Return the fields of the request that adds a keyspace with the settings in ``backup``, except for its quota."""
     fields = {"mode": backup.mode, **backup.settings, **non_default_settings(backup)}
     fields.pop("quota_bytes", None)

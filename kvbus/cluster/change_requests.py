@@ -17,7 +17,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import PERMANENT_SETTINGS, SettingValues
 from kvbus.core.links import Links
 from kvbus.core.operations import in_scope
-from kvbus.core.quorum import LEVELS, majority, mask_of
+from kvbus.core.quorum import DEFAULT_QUORUM, LEVELS, majority, mask_of
 from kvbus.core.topology import changes, switch
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.features import (
@@ -33,7 +33,13 @@ from kvbus.core.topology.features import (
 )
 from kvbus.core.topology.file_keyspaces import find_conflict, is_layouts, layouts_of
 from kvbus.core.topology.member import Member
-from kvbus.core.topology.replication_factor import ReplicationFactor, raise_replicas
+from kvbus.core.topology.replication_factor import (
+    NO_DEFAULT_QUORUMS,
+    QUORUM_OPTIONS,
+    ReplicationFactor,
+    document_needs_quorums,
+    raise_replicas,
+)
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
 from kvbus.ports.mode import DataState, Mode, data_state_of
 
@@ -271,6 +277,8 @@ class ChangeRequests:
         if mode not in self._installed_modes or (mode not in BUILT_IN and MODE_PREFIX + mode not in document.features):
             self._feature_gate.require_mode(mode, self._installed_modes, document)
         capabilities = self._installed_modes[mode]
+        if existing is None:
+            base = _with_default_quorums(base, fields, capabilities, document)
         if existing is None and capabilities.uses_rev_base:
             base = replace(base, rev_base=self._inherited_rev_base(name, fields, document))
         keyspace = _with_consistency_settings(base, fields, capabilities)
@@ -371,15 +379,13 @@ class ChangeRequests:
             raise BadRequest(f"{capabilities.describe_settings(mode)}; omit {', '.join(rejected)}")
         if source.typed and "conflicts" in fields:
             raise BadRequest("a typed keyspace merges concurrent writes by their type; omit conflicts")
-        defaults = Keyspace(name=name)
-        # The default quorums overlap only among three replicas.
-        needs_majority = capabilities.uses_quorums and len(document.owners[0]) > defaults.n
+        defaults = _with_default_quorums(Keyspace(name=name), fields, capabilities, document)
         return replace(
             source,
             mode=mode,
             n=defaults.n,
-            r=_parse_quorum_size(fields, "r", "quorum" if needs_majority else defaults.r),
-            w=_parse_quorum_size(fields, "w", "quorum" if needs_majority else defaults.w),
+            r=_parse_quorum_size(fields, "r", defaults.r),
+            w=_parse_quorum_size(fields, "w", defaults.w),
             availability=_one_of(_AVAILABILITIES, fields, "availability", defaults.availability),
             conflicts=_one_of(_CONFLICTS, fields, "conflicts", defaults.conflicts),
             generation=switch.next_generation(document, source),
@@ -467,6 +473,17 @@ def _check_name(keyspace: Keyspace, others: Collection[Keyspace], document: Docu
         raise BadRequest(f"{keyspace.name[:64]!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -")
     if colliding := ({each.space: each.name for each in others} | _reserved_spaces(document)).get(keyspace.space):
         raise BadRequest(f"{keyspace.name} has the same hash as {colliding}; choose another name")
+
+
+def _with_default_quorums(
+    keyspace: Keyspace, fields: Mapping[str, object], capabilities: Capabilities, document: Document
+) -> Keyspace:
+    """Return a new keyspace with the quorums that apply if the request's ``fields`` omit them."""
+    if not capabilities.uses_quorums:
+        return keyspace
+    if None in (fields.get("r"), fields.get("w")) and document_needs_quorums(document):
+        raise BadRequest(f"{NO_DEFAULT_QUORUMS}; pass {QUORUM_OPTIONS}")
+    return replace(keyspace, r=DEFAULT_QUORUM, w=DEFAULT_QUORUM)
 
 
 def _with_consistency_settings(base: Keyspace, fields: Mapping[str, object], capabilities: Capabilities) -> Keyspace:

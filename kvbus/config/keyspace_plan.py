@@ -12,12 +12,14 @@ from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, Capabilities
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import LIMIT_SETTINGS, PERMANENT_SETTINGS
+from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
+from kvbus.core.topology.replication_factor import NO_DEFAULT_QUORUMS, WRITE_QUORUMS
 from kvbus.errors import ConfigError
 
 Settings = Mapping[str, object]
 """A keyspace's settings by name, as in the reply to ``hello``."""
 
-_DEFAULTS = Keyspace(name="")
+_DEFAULTS = Keyspace(name="", r=DEFAULT_QUORUM, w=DEFAULT_QUORUM)
 _QUORUMS = ("r", "w")
 
 
@@ -41,6 +43,7 @@ def plan_keyspaces(
     modes: Mapping[str, Capabilities],
     *,
     keeps_omitted: bool = False,
+    needs_quorums: bool = False,
 ) -> list[Step]:
     """Return the steps from ``current`` to ``wanted``: first the additions, then the changes, then the switches.
 
@@ -49,6 +52,7 @@ def plan_keyspaces(
         current: The cluster's keyspaces. Those that ``wanted`` lacks stay as they are.
         modes: The capabilities of the known modes.
         keeps_omitted: Whether a setting that a section omits keeps its value. Otherwise it returns to its default.
+        needs_quorums: Whether the cluster has no default for ``r`` and ``w``.
 
     Raises:
         ConfigError: A difference cannot be applied. The message names every such difference.
@@ -62,6 +66,9 @@ def plan_keyspaces(
             problems += [f"[keyspaces.{name}] {problem}" for problem in found]
             continue
         capabilities = modes[str(settings["mode"])]
+        keeps_quorums = keeps_omitted and existing is not None and existing["mode"] == settings["mode"]
+        if needs_quorums and capabilities.uses_quorums and not keeps_quorums and None in (section.r, section.w):
+            problems.append(f"[keyspaces.{name}] {NO_DEFAULT_QUORUMS}; {WRITE_QUORUMS}")
         own_steps = _steps(name, settings, existing, capabilities)
         is_in_use = any(each["mode"] == settings["mode"] for each in current.values())
         if own_steps and is_in_use and not capabilities.opens_keyspaces:
@@ -80,9 +87,6 @@ def _target(section: KeyspaceSection, existing: Settings | None, keeps_omitted: 
     if keeps_omitted:
         return {"mode": existing["mode"], **given}
     defaults = {key: getattr(_DEFAULTS, key) for key in KeyspaceSection.model_fields}
-    if _replicas(existing) > _DEFAULTS.n:
-        # The default quorums do not overlap among so many replicas, so an omission must not lower them.
-        del defaults["r"], defaults["w"]
     if section.typed:
         del defaults["conflicts"]
     return defaults | given
@@ -129,18 +133,13 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
 
 
 def _differs(existing: Settings, key: str, value: object) -> bool:
-    if key in _QUORUMS and isinstance(value, int):
-        # The nodes report quorums that are capped at the replication factor.
-        value = min(value, _replicas(existing))
+    if key in _QUORUMS:
+        return not is_same_quorum(value, _value(existing, key), int(str(existing["n"])))
     return value != _value(existing, key)
 
 
 def _value(existing: Settings, key: str) -> object:
     return existing.get(key, getattr(_DEFAULTS, key))
-
-
-def _replicas(existing: Settings) -> int:
-    return int(str(existing["n"]))
 
 
 def setting_text(key: str, value: object) -> str:

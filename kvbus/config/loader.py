@@ -16,9 +16,10 @@ from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.table import load_bounds
+from kvbus.core.quorum import DEFAULT_QUORUM
 from kvbus.core.topology import Member
 from kvbus.core.topology.addresses import is_wildcard
-from kvbus.core.topology.replication_factor import total_replicas
+from kvbus.core.topology.replication_factor import NO_DEFAULT_QUORUMS, WRITE_QUORUMS, needs_quorums, total_replicas
 from kvbus.errors import ConfigError
 from kvbus.plugins import engine_plugin, mode_capabilities
 from kvbus.ports.engine import EngineSettings
@@ -26,8 +27,6 @@ from kvbus.ports.mode import Limits
 
 __all__ = ["Listen", "NodeConfig", "load_config", "replication_factor"]
 
-# The default R and W of a keyspace.
-_DEFAULT_QUORUM = 2
 _ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
 
 
@@ -78,6 +77,7 @@ class _Validator:
             replicas=replicas,
             members=members,
             keyspaces=self._keyspaces(replicas, replication_factor(replicas, members)),
+            default_quorum_keyspaces=self._default_quorum_keyspaces(replicas, members),
             engine=self._engine(),
             repair_seconds=settings.repair.every_s,
             repair_far_bytes_s=settings.repair.between_dcs,
@@ -246,13 +246,23 @@ class _Validator:
                 name=name,
                 mode=section.mode,
                 n=n,
-                r=section.r or min(_DEFAULT_QUORUM, total),
-                w=section.w or min(_DEFAULT_QUORUM, total),
+                r=section.r or DEFAULT_QUORUM,
+                w=section.w or DEFAULT_QUORUM,
                 availability=section.availability,
                 conflicts=section.conflicts,
                 **non_default_settings(section),
             )
         return keyspaces
+
+    def _default_quorum_keyspaces(self, replicas: int | dict[str, int], members: tuple[Member, ...]) -> tuple[str, ...]:
+        names = tuple(
+            name
+            for name, section in self._settings.keyspaces.items()
+            if mode_capabilities(section.mode).uses_quorums and None in (section.r, section.w)
+        )
+        if names and needs_quorums(replicas, (member.dc for member in members if not member.witness)):
+            raise self._origin.error(("keyspaces", names[0]), f"{NO_DEFAULT_QUORUMS}; {WRITE_QUORUMS}")
+        return names
 
     def _engine(self) -> str:
         name = self._settings.storage.engine

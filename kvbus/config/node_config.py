@@ -14,6 +14,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import PERMANENT_SETTINGS, non_default_settings
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
+from kvbus.core.topology.replication_factor import NO_DEFAULT_QUORUMS, WRITE_QUORUMS, find_without_quorums
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_capabilities
 from kvbus.ports.engine import EngineSettings
@@ -88,6 +89,8 @@ class NodeConfig:
     """The shortest election timeout. The other timeouts after which a peer counts as failed are multiples of it."""
     file_keyspaces: Mapping[str, Keyspace] = field(default_factory=dict[str, Keyspace])
     """The keyspaces as the file defines them, before the cluster's later additions and changes were applied."""
+    default_quorum_keyspaces: tuple[str, ...] = field(default=(), compare=False)
+    """The keyspaces for which the file omits ``r`` or ``w``."""
     founders: tuple[Member, ...] = ()
     """The cluster's initial members, if they differ from ``members``."""
     founding_replicas: int | Mapping[str, int] | None = None
@@ -97,13 +100,15 @@ class NodeConfig:
         """Return this configuration with the cluster's topology document applied.
 
         Raises:
-            ConfigError: The node is no longer a member.
+            ConfigError: The node is no longer a member, or a keyspace lacks quorums for the cluster's layout.
         """
         if document.named(self.name) is None:
             raise ConfigError(
                 f"{self.name} has left cluster {self.cluster}; to use it again, give it an empty data directory and "
                 'list members to contact: [cluster] join = ["tcp://HOST:PORT"]'
             )
+        if name := find_without_quorums(document, self.default_quorum_keyspaces):
+            raise ConfigError(f"[keyspaces.{name}]: {NO_DEFAULT_QUORUMS}; {WRITE_QUORUMS}")
         return replace(
             self,
             members=tuple(document.entries[node].member for node in document.current_members()),

@@ -8,7 +8,7 @@ change, and warns only if the file has been edited to a value that is not in eff
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -16,11 +16,14 @@ from kvbus.config.node_config import NodeConfig
 from kvbus.config.schema import ClusterSection
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import LIMIT_SETTINGS, option_words
+from kvbus.core.quorum import DEFAULT_QUORUM, LEVELS, is_same_quorum
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
+from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
 _FIXED = "it cannot be changed; restore it, or copy the data into a new cluster with kvbus dump and kvbus load"
+_DEFAULTS = Keyspace(name="", r=DEFAULT_QUORUM, w=DEFAULT_QUORUM)
 _ADDRESSES = ("client", "peer", "gossip")
 
 
@@ -29,6 +32,7 @@ class _Setting(NamedTuple):
 
     ``original`` is the value that the file is assumed to have had before any edit. It is used only if no earlier start
     of the node recorded the file's value. A setting that ``was_reset`` causes a warning even without an edit.
+    ``synonyms`` are the values that mean the same as the file's.
     """
 
     name: str
@@ -37,6 +41,7 @@ class _Setting(NamedTuple):
     original: object
     advice: str
     was_reset: bool = False
+    synonyms: Sequence[object] = ()
 
 
 def ignored_settings(
@@ -53,12 +58,13 @@ def ignored_settings(
     to_record: dict[str, str] = {}
     for setting in (*_cluster(config, document), *_members(config, document), *_keyspaces(config, document)):
         in_file, in_effect = _text(setting.in_file), _text(setting.in_effect)
+        same = [in_file, *map(_text, setting.synonyms)]
         original = recorded.get(setting.name, _text(setting.original))
-        if in_file != in_effect and (in_file != original or setting.was_reset):
+        if in_effect not in same and (original not in same or setting.was_reset):
             warnings.append(
                 f"{setting.name} = {in_file} is ignored, because the cluster uses {in_effect}; {setting.advice}"
             )
-        to_record[setting.name] = in_file if in_file == in_effect else original
+        to_record[setting.name] = in_file if in_effect in same else original
     return [*warnings, *_switched_modes(config, document), *_membership(config, document)], to_record
 
 
@@ -110,7 +116,7 @@ def _member_advice(member: Member, config: NodeConfig) -> dict[str, str]:
 
 
 def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
-    stored = {keyspace.name: keyspace for keyspace in document.keyspaces}
+    stored, replicas = {keyspace.name: keyspace for keyspace in document.keyspaces}, total_replicas(config.replicas)
     for name, keyspace in config.keyspaces.items():
         is_current = document.was_switched(name) and stored[name].mode == keyspace.mode
         if document.generation_of(name) and not is_current:
@@ -119,16 +125,20 @@ def _keyspaces(config: NodeConfig, document: Document) -> Iterator[_Setting]:
         for key in (*mode_capabilities(keyspace.mode).settings, *LIMIT_SETTINGS):
             value, in_effect = getattr(keyspace, key), getattr(stored.get(name, keyspace), key)
             advice = f"run kvbus keyspace set {name} {' '.join(option_words({key: value}))}"
-            if was_reset := is_current and key not in LIMIT_SETTINGS and _was_reset(keyspace, stored[name], key):
+            # A switch gives a setting its default, even if the file asks for another value.
+            defaults = _synonyms(key, getattr(_DEFAULTS, key), replicas)
+            is_overridden = key not in LIMIT_SETTINGS and in_effect in defaults and value not in defaults
+            if was_reset := is_current and is_overridden:
                 advice = f"a switch of modes resets this setting; {advice}"
-            yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice, was_reset)
+            synonyms = _synonyms(key, value, replicas)
+            yield _Setting(f"[keyspaces.{name}] {key}", value, in_effect, value, advice, was_reset, synonyms)
 
 
-def _was_reset(in_file: Keyspace, stored: Keyspace, key: str) -> bool:
-    """Return whether a setting has a default of a switch, although the file asks for another value."""
-    default = Keyspace(name=stored.name)
-    is_requested = getattr(in_file, key) not in (getattr(default, key), getattr(default.with_replicas(in_file.n), key))
-    return is_requested and getattr(stored, key) in (getattr(default, key), "quorum")
+def _synonyms(key: str, value: object, replicas: int) -> list[object]:
+    """Return the values of a keyspace's setting that mean the same as ``value``."""
+    if key not in ("r", "w"):
+        return [value]
+    return [each for each in (*LEVELS, *range(1, replicas + 1)) if is_same_quorum(each, value, replicas)]
 
 
 def ignored_modes(in_file: Mapping[str, Keyspace], document: Document) -> dict[str, str]:

@@ -22,6 +22,8 @@ Clause = tuple[NodeMask, int]
 
 _FIRST_EPOCH = Epoch(1)
 LEVELS = ("one", "quorum", "all", "local_one", "local_quorum", "each_quorum")
+DEFAULT_QUORUM = "quorum"
+"""The R and W of a keyspace that names none. See :func:`kvbus.core.topology.replication_factor.needs_quorums`."""
 
 
 def mask_of(nodes: Sequence[NodeIndex]) -> NodeMask:
@@ -160,6 +162,25 @@ def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tu
 def needed_for(target: int | str, replicas: ReplicaSet, local_dc: str) -> int:
     """Return the number of responses that a keyspace's R or W requires."""
     return sum(count for _, count in target_clauses(target, replicas, local_dc))
+
+
+def as_count(quorum: int | str, replicas: int) -> int | str:
+    """Return a keyspace's R or W as a number of ``replicas``. A level that counts by data centre stays as it is."""
+    if isinstance(quorum, int):
+        return min(quorum, replicas)
+    return {"one": 1, "quorum": replicas // 2 + 1, "all": replicas}.get(quorum, quorum)
+
+
+def is_same_quorum(first: object, second: object, replicas: int) -> bool:
+    """Return whether two values of R or W are equal, or are a number and a quorum with the same count.
+
+    Two levels always differ, because they do not grow alike with the replication factor.
+    """
+    match first, second:
+        case (int() as number, int() | str() as other) | (str() as other, int() as number):
+            return as_count(number, replicas) == as_count(other, replicas)
+        case _:
+            return first == second
 
 
 def majority(mask: NodeMask) -> int:

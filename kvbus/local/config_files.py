@@ -10,8 +10,9 @@ from typing import cast
 
 from kvbus.config.data_centres import Sites
 from kvbus.config.loader import load_config
-from kvbus.config.schema import KeyspaceSection, read_toml
+from kvbus.config.schema import ClusterSection, KeyspaceSection, read_toml
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS
+from kvbus.core.topology.replication_factor import LOCAL_QUORUMS, needs_quorums
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.local.toml_writer import toml_text
@@ -89,7 +90,7 @@ def write_configs(
             settings = _merged(
                 _merged(_defaults(node, placement, insecure), existing), _addresses(node, nodes, existing, sites)
             )
-            _write(path, toml_text(_merged(settings, added)))
+            _write(path, toml_text(_with_quorums(_merged(settings, added))))
             _check(path, environ, str(extra or node.config))
         for node, path in staged.items():
             if not ClusterFolder(node.folder.parent).exists():
@@ -103,6 +104,24 @@ def write_configs(
             with suppress(OSError):
                 directory.rmdir()
         raise
+
+
+def _with_quorums(settings: dict[str, object]) -> dict[str, object]:
+    """Return a file's settings with local quorums where an AP keyspace omits them and the layout has no default."""
+    try:
+        cluster = ClusterSection.model_validate(_table(settings, "cluster"))
+    except ValueError:
+        # The check of the file reports the mistake.
+        return settings
+    if not needs_quorums(cluster.replicas, (each.dc for each in cluster.initial_members or () if not each.witness)):
+        return settings
+    sections = _table(settings, "keyspaces")
+    completed = {
+        name: {**section, **LOCAL_QUORUMS, **section}
+        for name in sections
+        if (section := _table(sections, name)) == sections[name] and str(section.get("mode", _MODE)).lower() == _MODE
+    }
+    return {**settings, "keyspaces": {**sections, **completed}}
 
 
 def _requested(mode: str | None, extra: Path | None) -> dict[str, object]:

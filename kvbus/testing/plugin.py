@@ -498,11 +498,15 @@ def _simulated(
 ) -> Cluster:
     from asyncio import get_running_loop
 
+    from kvbus.core.quorum import DEFAULT_QUORUM
+    from kvbus.core.topology.replication_factor import needs_quorums
     from kvbus.testing.harness.simulated import SimulatedCluster
     from kvbus.testing.harness.virtual_time import DEFAULT_LIMIT_SECONDS
 
     replicas = min(_REPLICAS, nodes) if isinstance(nodes, int) else sum(nodes.replicas.values())
-    parsed = {name: _keyspace(name, setting, replicas) for name, setting in keyspaces.items()}
+    is_local = not isinstance(nodes, int) and needs_quorums(nodes.replicas, nodes.replicas)
+    quorum = "local_quorum" if is_local else DEFAULT_QUORUM
+    parsed = {name: _keyspace(name, setting, replicas, quorum) for name, setting in keyspaces.items()}
     cluster = SimulatedCluster(
         nodes, parsed, seed=seed, delay_ms=delay_ms, time_limit_s=limit_s or DEFAULT_LIMIT_SECONDS, clocks=clocks
     )
@@ -531,7 +535,7 @@ def _settings(name: str, setting: object) -> dict[str, object]:
     raise pytest.UsageError(f"keyspaces[{name!r}] must be a mode's name or a table of settings, not {setting!r}")
 
 
-def _keyspace(name: str, setting: object, n: int) -> Keyspace:
+def _keyspace(name: str, setting: object, n: int, quorum: str) -> Keyspace:
     from pydantic import ValidationError
 
     from kvbus.config.schema import KeyspaceSection
@@ -544,5 +548,5 @@ def _keyspace(name: str, setting: object, n: int) -> Keyspace:
         raise pytest.UsageError(f"keyspaces[{name!r}] {first['loc'][0]}: {first['msg']}") from None
     if section.typed and "conflicts" in section.model_fields_set:
         raise pytest.UsageError(f"keyspaces[{name!r}] is typed, so it merges concurrent writes; omit conflicts")
-    r, w = (min(2, n) if size is None else size for size in (section.r, section.w))
+    r, w = section.r or quorum, section.w or quorum
     return Keyspace(name=name, n=n, r=r, w=w, **section.model_dump(exclude={"r", "w"}))

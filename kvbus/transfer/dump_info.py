@@ -11,6 +11,7 @@ from typing import cast
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.keyspace_settings import SETTINGS, higher_limits, option_words
+from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
 from kvbus.system.shell_quoting import shell_word
 from kvbus.transfer.records import DumpInfo, Record, Settings
 
@@ -81,11 +82,12 @@ class Dumps:
         if keyspace not in self.keyspaces:
             return f"add it ({command}; the file does not record its mode, so pass --mode cp if it was a CP keyspace)"
         settings = self.keyspaces[keyspace]
-        # Suggest only settings that differ from the old cluster's defaults. The default quorums depend on the
+        # Suggest only settings that differ from the defaults. The number that equals the default quorum depends on the
         # replication factor, which may be different in the new cluster.
-        replicas = settings.get("n")
-        usual = Keyspace(name=DEFAULT_KEYSPACE).with_replicas(replicas if isinstance(replicas, int) else 3)
-        changed = [name for name in CONSISTENCY_SETTINGS if settings.get(name) not in (None, getattr(usual, name))]
+        replicas = n if isinstance(n := settings.get("n"), int) else 3
+        usual = Keyspace(name=DEFAULT_KEYSPACE, r=DEFAULT_QUORUM, w=DEFAULT_QUORUM)
+        given = [name for name in CONSISTENCY_SETTINGS if settings.get(name) is not None]
+        changed = [name for name in given if not is_same_quorum(settings[name], getattr(usual, name), replicas)]
         names = ("mode", *SETTINGS, *changed)
         options = option_words({name: settings[name] for name in names if name in settings})
         return f"add it ({' '.join([command, *map(shell_word, options)])})"

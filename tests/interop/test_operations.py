@@ -107,7 +107,7 @@ def test_hello_describes_the_node_its_keyspaces_and_limits(client: ForeignClient
     assert (hello["v"], hello["node"]) == (1, "n1")
     members = cast("list[dict[str, object]]", client.ask("topology")["nodes"])
     assert [member["name"] for member in members if member["node_id"] == hello["node_id"]] == ["n1"]
-    keyspace = {"mode": "ap", "n": 3, "r": 2, "w": 2, "preset": "R+W>N", "availability": "always"}
+    keyspace = {"mode": "ap", "n": 3, "r": "quorum", "w": "quorum", "preset": "R+W>N", "availability": "always"}
     keyspace["conflicts"] = "siblings"
     assert hello["keyspaces"] == {"default": keyspace, "ledger": keyspace}
     assert cast("dict[str, int]", hello["limits"])["batch_keys"] == 1024

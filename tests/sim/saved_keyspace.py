@@ -18,12 +18,16 @@ class SavedKeyspace:
     """A backup of the keyspace ``default``, which can be restored with ``--overwrite`` or ``--if-absent``."""
 
     def __init__(self, world):
-        self._world, driver = world, SimulatedDriver(world, Random(1))
+        driver = SimulatedDriver(world, Random(1))
         backup = Backup(BackupOptions(run_id=b"saved"), lambda done, total: None)
         self._manifest = backup.manifest(perform(world, backup.run(), driver), "sim", 0)
         entry = self._manifest.keyspaces["default"]
         self._pages = dict(zip(entry.objects, driver.pages(entry), strict=True))
-        self.client, self.warnings = AwaitableClient(world.client()), []
+        self.use(world)
+
+    def use(self, world):
+        """Make ``world`` the cluster into which the backup is restored."""
+        self._world, self.client, self.warnings = world, AwaitableClient(world.client()), []
 
     def restore(self, into=None, *, if_absent=False, prefix=b"", confirm_deletions=None):
         async def run(procedure):

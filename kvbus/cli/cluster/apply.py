@@ -29,7 +29,8 @@ def plan(
     modes = {mode: reported_capabilities(connection.hello, mode) for mode in (*BUILT_IN, *reported)}
     if any(section.mode not in modes for section in wanted.values()):
         modes = {**installed_modes(), **modes}
-    return plan_keyspaces(wanted, connection.keyspaces, modes, keeps_omitted=keeps_omitted)
+    needs_quorums = bool(connection.topology.get("needs_quorums"))
+    return plan_keyspaces(wanted, connection.keyspaces, modes, keeps_omitted=keeps_omitted, needs_quorums=needs_quorums)
 
 
 def show_plan(connection: ClusterConnection, steps: Sequence[Step], show: Show, *, keeps_newest: bool) -> None:

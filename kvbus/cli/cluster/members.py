@@ -34,6 +34,7 @@ from kvbus.cli.status.ring import move_lines, moves
 from kvbus.cli.status.survey import survey_cluster
 from kvbus.config.data_centres import critical_dcs
 from kvbus.core.capabilities import keyspace_capabilities
+from kvbus.core.topology.replication_factor import needs_quorums
 from kvbus.errors import ClientError, ConfigError, ReadOnly, Unsupported
 from kvbus.local.folder import ClusterFolder, LocalNode
 from kvbus.rejections import predates_name_lists
@@ -255,7 +256,7 @@ def _parse_replicas(text: str) -> int | dict[str, int]:
 
 
 def _replicas_warnings(connection: ClusterConnection, replication: int | Mapping[str, int]) -> list[str]:
-    """Return warnings if ``replication`` needs more nodes, or if losing one data centre would stop CP keyspaces."""
+    """Return warnings if ``replication`` needs more nodes, or if keyspaces would depend on another data centre."""
     holders = Counter(node.dc for node in connection.members if not (node.is_witness or node.is_leaving))
     locations = (
         [("the cluster", replication, holders.total())]
@@ -267,6 +268,13 @@ def _replicas_warnings(connection: ClusterConnection, replication: int | Mapping
         for location, count, nodes in locations
         if nodes < count
     ]
+    if needs_quorums(replication, holders):
+        warnings += [
+            f"keyspace {name} counts its quorum across all data centres; to wait only for the local one, run: "
+            f"kvbus keyspace set {name} --r local_quorum --w local_quorum"
+            for name, settings in connection.keyspaces.items()
+            if keyspace_capabilities(connection.hello, name).uses_quorums and "quorum" in (settings["r"], settings["w"])
+        ]
     has_cp = any(keyspace_capabilities(connection.hello, name).uses_raft_groups for name in connection.keyspaces)
     if has_cp and not isinstance(replication, int) and len(replication) > 1:
         votes = Counter(replication) + Counter(node.dc for node in connection.members if node.is_witness)

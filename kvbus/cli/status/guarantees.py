@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from kvbus.core.capabilities import BUILT_IN, CONSISTENCY_SETTINGS, Capabilities
-from kvbus.core.quorum import Clause, ReplicaSet, needed_for, target_clauses
+from kvbus.core.quorum import Clause, ReplicaSet, as_count, needed_for, target_clauses
 
 
 def guarantees(keyspace: Mapping[str, object], capabilities: Capabilities, replicas: ReplicaSet) -> list[str]:
@@ -37,15 +37,15 @@ def known_settings(keyspace: Mapping[str, object], capabilities: Capabilities) -
 
 
 def _quorum_text(keyspace: Mapping[str, object], size: str) -> str:
-    target = keyspace[size]
-    return f"{target} of {keyspace['n']}" if isinstance(target, int) else str(target)
+    target = as_count(cast("int | str", keyspace[size]), cast("int", keyspace["n"]))
+    return f"{target} of {keyspace['n']}" if isinstance(target, int) else target
 
 
 def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
     """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
-    if reads_see_writes(r, w, replicas):
+    if all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs):
         return "the last write"
     if len(dcs) > 1 and all(_quorums_overlap(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
         return "the last write in its data centre"
@@ -55,12 +55,6 @@ def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
         # The text says "usually" because remote replicas count towards the quorum if local ones are unreachable.
         return "usually the last write in its data centre"
     return "possibly stale data"
-
-
-def reads_see_writes(r: int | str, w: int | str, replicas: ReplicaSet) -> bool:
-    """Return whether every read quorum overlaps every write quorum, from whichever data centres they are counted."""
-    dcs = replicas.dc_masks
-    return all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs)
 
 
 def _clauses(target: int | str, replicas: ReplicaSet, dc: str) -> Sequence[Clause]:

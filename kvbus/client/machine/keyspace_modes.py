@@ -13,6 +13,7 @@ from kvbus.client.replies import Fields, Outcome
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.core.placement.tags import tag_of
+from kvbus.core.quorum import as_count
 
 _REFRESH_SECONDS, _UNLISTED_SECONDS = 60.0, 1.0
 """A keyspace can be changed or added while a connection lasts. The second interval applies to an unknown name."""
@@ -93,9 +94,8 @@ def _put_answers_get(settings: Fields) -> bool:
     match settings:
         case {"typed": True}:
             return False
-        case {"mode": "ap", "n": int(n), "r": int(r), "w": int(w)}:
-            return r == w and r + w > n
-        case {"mode": "ap", "r": "quorum" | "local_quorum" as r, "w": w}:
-            return r == w
+        case {"mode": "ap", "n": int(n), "r": int() | str() as r, "w": int() | str() as w}:
+            count = as_count(r, n)
+            return count == as_count(w, n) and (2 * count > n if isinstance(count, int) else count == "local_quorum")
         case _:
             return settings.get("mode") == "cp"

@@ -20,6 +20,14 @@ from kvbus.errors import BadRequest
 
 ReplicationFactor = int | Mapping[str, int]
 """The number of replicas of each key, in total or per data centre."""
+NO_DEFAULT_QUORUMS = "more than three replicas in several data centres have no default r and w"
+WRITE_QUORUMS = 'write r = "local_quorum" and w = "local_quorum", or "quorum" to wait for remote data centres too'
+"""The remedy for a configuration file."""
+LOCAL_QUORUMS: Mapping[str, str] = {"r": "local_quorum", "w": "local_quorum"}
+"""The quorums in generated files, where there is no default."""
+QUORUM_OPTIONS = "--r local_quorum --w local_quorum (or quorum for both, to wait for remote data centres too)"
+"""The remedy for a command."""
+_MAX_SPREAD_REPLICAS = 3
 _NO_LOWERING = "the replication factor cannot be lowered; copy the data into a new cluster with kvbus dump and load"
 
 
@@ -63,6 +71,28 @@ def replicas_text(replicas: ReplicationFactor) -> str:
 def total_replicas(replicas: ReplicationFactor) -> int:
     """Return the number of replicas of each key in all data centres together."""
     return replicas if isinstance(replicas, int) else sum(replicas.values())
+
+
+def needs_quorums(replicas: ReplicationFactor, dcs: Iterable[str]) -> bool:
+    """Return whether keyspaces must name R and W, because the default would silently wait for remote data centres.
+
+    ``dcs`` are the data centres of the members that store data.
+    """
+    spread_over = set(dcs if isinstance(replicas, int) else replicas)
+    return total_replicas(replicas) > _MAX_SPREAD_REPLICAS and len(spread_over) > 1
+
+
+def document_needs_quorums(document: Document) -> bool:
+    """Return :func:`needs_quorums` for the current members of ``document``."""
+    members = (document.entries[node].member for node in document.current_members())
+    return needs_quorums(document.replicas, (member.dc for member in members if not member.witness))
+
+
+def find_without_quorums(document: Document, omitting: Iterable[str]) -> str | None:
+    """Return a keyspace that has no R or W in ``document``, among those whose sections in a file omit them."""
+    stored = [each.name for each in document.keyspaces]
+    unset = (name for name in omitting if name not in stored and not document.generation_of(name))
+    return next(unset, None) if document_needs_quorums(document) else None
 
 
 def _reject_lowering(document: Document, replicas: ReplicationFactor) -> None:

@@ -18,6 +18,7 @@ from kvbus.core.topology.features import COPYSETS
 from kvbus.core.topology.loss_report import LossReport
 from kvbus.core.topology.losses import Outcome
 from kvbus.core.topology.member import Member, MemberHealth
+from kvbus.core.topology.replication_factor import document_needs_quorums
 from kvbus.core.topology.switch import origin_spaces
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
@@ -223,6 +224,7 @@ class Topology:
             "owners": [list(row) for row in self.owners],
             "moving": pending_moves(self.state),
             **({"copysets": True} if self.state.copysets else {}),
+            **({"needs_quorums": True} if document_needs_quorums(self.state) else {}),
             **self.loss_report().reply_fields(),
         }
 

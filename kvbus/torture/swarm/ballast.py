@@ -10,7 +10,7 @@ from kvbus.sim.plain_client import Fields, PlainClient
 from kvbus.sim.world import World
 from kvbus.store.disk_reserve import reserve_of
 from kvbus.torture.plan import Fault, Plan
-from kvbus.torture.swarm.session import Session, outcome_of
+from kvbus.torture.swarm.session import Session, new_keyspace, outcome_of
 
 BALLAST_FAULT = "fill_with_data"
 _NAME = "ballast"
@@ -41,7 +41,7 @@ class Ballast:
         for name, process in self._world.processes.items():
             factor = 1 if first in (None, name) else _OTHER_DISKS_FACTOR
             process.disk.size_bytes = process.disk.used_bytes() + factor * self._rng.randint(free_bytes, 2 * free_bytes)
-        self._world.change_members("admin.keyspace", {"name": _NAME, "mode": fault.params["mode"]}, self._write)
+        self._world.change_members("admin.keyspace", new_keyspace(_NAME, fault.params["mode"]), self._write)
 
     def full_members(self) -> list[str]:
         """Return the running members that refuse new data."""

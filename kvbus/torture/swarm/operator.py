@@ -30,6 +30,7 @@ from kvbus.torture.swarm.config_files import edit_file
 from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.restores.clones import Clone
 from kvbus.torture.swarm.rollbacks import Rollback, newest_segment
+from kvbus.torture.swarm.session import new_keyspace
 
 _POLL_SECONDS = 0.1
 _RESTART_SECONDS = 1.0
@@ -236,7 +237,7 @@ class Operator:
                 self._on_keyspace(name, mode)
             self.modes.setdefault(name, []).append(mode)
 
-        self._world.change_members("admin.keyspace", {"name": name, "mode": mode}, added, via=via)
+        self._world.change_members("admin.keyspace", new_keyspace(name, mode), added, via=via)
 
     def _raise_replicas(self, by: int, via: str, ap_keyspaces: list[str], reply: object = None) -> None:
         """Give ``ap_keyspaces`` majority quorums, and then add replicas to the cluster or to its first data centre."""

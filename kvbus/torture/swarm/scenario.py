@@ -34,7 +34,7 @@ from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.restores.whole_cluster import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
-from kvbus.torture.swarm.session import Session
+from kvbus.torture.swarm.session import Session, new_keyspace
 from kvbus.torture.swarm.switching import SWITCHED_KEYSPACE, Switching
 from kvbus.torture.swarm.typed import TYPED_RATE_SHARE, Typed
 from kvbus.torture.workloads.hot_key import HotKey
@@ -325,7 +325,7 @@ class SwarmScenario:
         for mode in self._plan.keyspaces().values():
             self._typed.append(Typed(self._plan, self._world, self._clients, mode, self._errors))
             name = self._typed[-1].session.keyspace
-            self._world.change_members("admin.keyspace", {"name": name, "mode": mode, "typed": True})
+            self._world.change_members("admin.keyspace", new_keyspace(name, mode) | {"typed": True})
             self._operator.modes[name] = [mode]
         return self._recover("after the typed keyspaces were added")
 

@@ -70,3 +70,8 @@ def outcome_of(reply: Fields | None) -> tuple[Outcome, str | None]:
         return "ok", None
     error = cast("Fields", reply["error"])
     return "failed" if error["definite"] is True else "unknown", cast("str", error["code"])
+
+
+def new_keyspace(name: str, mode: object) -> dict[str, object]:
+    """Return the fields that add a keyspace in any layout. Its quorums need not overlap."""
+    return {"name": name, "mode": mode, **({"r": 2, "w": 2} if mode == "ap" else {})}

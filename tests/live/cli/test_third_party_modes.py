@@ -67,7 +67,7 @@ def test_installed_modes_work_with_the_cluster_commands(kvbus, tmp_path):
     assert [(keyspaces[name]["n"], keyspaces[name]["r"]) for name in ("copy", "old", "carts")] == [
         (1, None),
         (None, None),
-        (3, 2),
+        (3, "quorum"),
     ]
     assert kvbus("check").endswith("are up; kvbus cannot check the data of default, copy and old\n")
 

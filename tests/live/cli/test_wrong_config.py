@@ -228,6 +228,13 @@ def test_check_config_prints_the_effective_configuration(tmp_path: Path) -> None
     done = run_kvbus("check-config", "--config", str(config(tmp_path)), "-o", "json")
     assert done.returncode == 0
     effective = json.loads(done.stdout)
-    keyspace = {"mode": "ap", "placement": "keys", "r": 2, "w": 2, "availability": "always", "conflicts": "siblings"}
+    keyspace = {
+        "mode": "ap",
+        "placement": "keys",
+        "r": "quorum",
+        "w": "quorum",
+        "availability": "always",
+        "conflicts": "siblings",
+    }
     assert effective["keyspaces"] == {"default": {**keyspace, "typed": False}}
     assert effective["node"]["data_dir"] == str(tmp_path / "data")

@@ -100,7 +100,8 @@ def test_apply_changes_the_setting_and_resets_it(world, key):
     apply(world, "default", {key: EXAMPLES[key]})
     assert getattr(served(world), key) == EXAMPLES[key]
     apply(world, "default", {})
-    assert served(world) == Keyspace(name="default")
+    assert getattr(served(world), key) == getattr(Keyspace(name="default", r="quorum", w="quorum"), key)
+    assert served(world).preset == "R+W>N"
 
 
 def test_switch_keeps_every_setting_that_does_not_belong_to_the_mode():

@@ -55,6 +55,7 @@ def test_data_centres_have_up_to_three_replicas_each(tmp_path: Path) -> None:
     init(tmp_path / "prod", ",".join(f"n{number}@{dc}=10.0.0.{number}" for number, dc in enumerate(places, 1)))
     found = config(tmp_path / "prod", "n1")
     assert found.replicas == {"east": 3, "west": 2}
+    assert (found.keyspaces["default"].r, found.keyspaces["default"].w) == ("local_quorum", "local_quorum")
     assert [member.dc for member in found.members] == places
     assert found.raft_groups == 16
 

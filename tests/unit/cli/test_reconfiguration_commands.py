@@ -8,8 +8,10 @@ import pytest
 from kvbus.cli.cluster import keyspace, members
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.status.survey import NodeReport, Survey
+from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import changes
+from kvbus.errors import BadRequest
 from tests.sim.worlds import settled_world
 from tests.unit.cli.invocation import kvbus
 
@@ -101,25 +103,39 @@ def test_leave_explains_that_an_earlier_version_takes_one_name(world, monkeypatc
     assert "accepts only one name" in kvbus("leave", "n4,n6", code=1)
 
 
-@pytest.mark.parametrize(
-    ("world", "options", "is_weak"),
-    [
-        ({"nodes": 5, "replicas": 5}, (), True),
-        ({"nodes": 5, "replicas": 5}, ("--w", "quorum"), True),
-        ({"nodes": 5, "replicas": 5}, ("--w", "4"), False),
-        ({"nodes": 5, "replicas": 5}, ("--r", "1", "--w", "1"), False),
-        ({"nodes": 5, "replicas": 5}, ("--mode", "cp"), False),
-        ({"nodes": 3}, (), False),
-        ({"nodes": 1, "replicas": 1}, (), False),
-    ],
-    indirect=["world"],
-)
-def test_add_warns_if_a_default_quorum_lets_reads_miss_writes(world, options, is_weak):
-    printed = kvbus("keyspace", "add", "carts", *options)
-    assert ("kvbus keyspace set carts --r quorum --w quorum" in printed) is is_weak
+SPREAD = {"nodes": 4, "sites": Sites.of({"east": 2, "west": 2})}
 
 
-@pytest.mark.parametrize("world", [{"nodes": 5, "replicas": 5}], indirect=True)
-def test_apply_warns_if_the_default_quorums_let_reads_miss_writes(world, tmp_path):
+def quorums(world, name):
+    settings = world.client("n1").hello()["keyspaces"][name]
+    return settings["r"], settings["w"]
+
+
+@pytest.mark.parametrize("world", [{"nodes": 5, "replicas": 5}, {"nodes": 3}], indirect=True)
+def test_added_keyspace_gets_overlapping_quorums(world, tmp_path):
+    kvbus("keyspace", "add", "carts")
+    (file := tmp_path / "views.toml").write_text("[keyspaces.views]\nw = 1\n")
+    kvbus("keyspace", "apply", str(file), "--yes")
+    assert (quorums(world, "carts"), quorums(world, "views")) == (("quorum", "quorum"), ("quorum", 1))
+
+
+@pytest.mark.parametrize("world", [SPREAD], indirect=True)
+def test_new_ap_keyspace_must_name_both_quorums_in_two_data_centres(world, tmp_path):
+    for options in ((), ("--r", "1"), ("--w", "1")):
+        assert "pass --r local_quorum --w local_quorum" in kvbus("keyspace", "add", "carts", *options, code=1)
+    with pytest.raises(BadRequest, match="pass --r local_quorum"):
+        world.client("n1").admin(
+            "switch", {"name": "old", "mode": "ap", "step": "prepare", "generation": 0, "run": "a"}
+        )
+    kvbus("keyspace", "add", "bank", "--mode", "cp")
+    kvbus("keyspace", "add", "carts", "--r", "local_quorum", "--w", "local_quorum")
+    kvbus("keyspace", "set", "carts", "--w", "each_quorum")
     (file := tmp_path / "carts.toml").write_text("[keyspaces.carts]\n")
-    assert "r = 2 and w = 2 with 5 replicas" in kvbus("keyspace", "apply", str(file), "--yes")
+    assert 'write r = "local_quorum"' in kvbus("keyspace", "apply", str(file), "--yes", code=1)
+    assert quorums(world, "carts") == ("local_quorum", "each_quorum")
+
+
+def test_replicas_names_the_keyspaces_whose_quorum_will_span_data_centres(world):
+    kvbus("keyspace", "add", "carts")
+    assert "kvbus keyspace set carts --r local_quorum" in kvbus("replicas", "dc1=3,west=3", "--preview")
+    assert "carts" not in kvbus("replicas", "5", "--preview")

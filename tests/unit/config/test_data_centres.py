@@ -93,6 +93,7 @@ def test_witness_may_rejoin_with_its_original_configuration(tmp_path: Path) -> N
     config.write_text(
         '[node]\nname = "n3"\ndata_dir = "data"\ndc = "north"\n'
         '[cluster]\njoin = ["tcp://127.0.0.1:1"]\nreplicas = { east = 3, west = 3 }\n'
+        "[keyspaces.default]\nr = 2\nw = 2\n"
     )
     assert load_config(config, {}).replicas == {"east": 3, "west": 3}
 
@@ -157,3 +158,21 @@ def test_routing_prefers_nodes_that_hold_data() -> None:
     nodes = [(address, MemberId("kv", address)) for address in ("a", "b", "witness")]
     assert RoutingTable(1, nodes, [[0, 1], [1, 0]]).holders == ("a", "b")
     assert RoutingTable(1, nodes, [[0, 1], [1, 2]]).holders == ()
+
+
+@pytest.mark.parametrize(
+    ("layout", "settings", "quorum"),
+    [
+        ("east=2,west=2", "", "local_quorum"),
+        ("east=2,west=2", "[cluster]\nreplicas = 4\n", "local_quorum"),
+        ("east=2,west=1,north=witness", "", "quorum"),
+        ("east=4,north=witness", "[cluster]\nreplicas = 4\n", "quorum"),
+    ],
+)
+def test_local_cluster_gets_local_quorums_only_without_a_default(tmp_path: Path, layout, settings, quorum) -> None:
+    sites = Sites.read(layout)
+    nodes = [planned_node(tmp_path, number, 7400) for number in range(len(sites.dcs))]
+    (extra := tmp_path / "extra.toml").write_text(f'{settings}[keyspaces.a]\nw = 1\n[keyspaces.b]\nmode = "cp"\n')
+    write_configs(nodes, mode=None, extra=extra, environ={}, sites=sites)
+    keyspaces = load_config(Path(nodes[0].config), {}).keyspaces
+    assert [(keyspaces[name].r, keyspaces[name].w) for name in ("default", "a")] == [(quorum, quorum), (quorum, 1)]

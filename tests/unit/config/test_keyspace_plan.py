@@ -27,6 +27,8 @@ def plan(wanted, current, **options):
         ({"value_bytes": 0, "r": 2}, AP),
         ({"w": 3}, AP | {"n": 1, "r": 1, "w": 1}),
         ({}, AP | {"n": 5, "r": "quorum", "w": "quorum"}),
+        ({}, AP | {"n": 5, "r": 3, "w": 3}),
+        ({"r": 2, "w": "all"}, AP | {"r": "quorum", "w": 3}),
     ],
 )
 def test_a_keyspace_that_matches_needs_no_step(section, existing):
@@ -45,12 +47,14 @@ def test_additions_come_first_and_switches_last():
 
 def test_a_switch_to_ap_sets_the_consistency_settings():
     (step,) = plan({"a": {"mode": "ap", "w": 1, "conflicts": "newest"}}, {"a": CP})
-    assert step.settings == {"mode": "ap", "r": 2, "w": 1, "conflicts": "newest"}
+    assert step.settings == {"mode": "ap", "r": "quorum", "w": 1, "conflicts": "newest"}
 
 
 def test_an_omitted_setting_returns_to_its_default_unless_it_is_kept():
     current = {"a": AP | {"w": 3, "value_bytes": 99}, "b": CP | {"typed": True}}
-    assert plan({"a": {}}, current) == [Step("set", "a", {"w": 2, "value_bytes": 0}, {"w": 3, "value_bytes": 99})]
+    assert plan({"a": {}}, current) == [
+        Step("set", "a", {"w": "quorum", "value_bytes": 0}, {"w": 3, "value_bytes": 99})
+    ]
     assert plan({"a": {}, "b": {}}, current, keeps_omitted=True) == []
     assert plan({"b": {"mode": "ap"}}, current, keeps_omitted=True)[0].settings == {"mode": "ap"}
 
@@ -92,3 +96,19 @@ def test_a_misspelt_name_is_refused(tmp_path, text, problem):
     (path := tmp_path / "kvbus.toml").write_text(text)
     with pytest.raises(ConfigError, match=problem):
         read_keyspaces(path)
+
+
+def test_omitted_quorums_overlap_among_five_replicas():
+    (step,) = plan({"a": {}}, {"a": AP | {"n": 5}})
+    assert step.settings == {"r": "quorum", "w": "quorum"}
+
+
+@pytest.mark.parametrize(("current", "keeps_omitted"), [({}, True), ({"a": CP}, True), ({"a": AP}, False)])
+def test_omitted_quorum_is_refused_if_the_cluster_has_no_default(current, keeps_omitted):
+    with pytest.raises(ConfigError, match=r'write r = "local_quorum".*Nothing was changed'):
+        plan({"a": {"mode": "ap", "r": 1}}, current, keeps_omitted=keeps_omitted, needs_quorums=True)
+
+
+def test_cluster_without_default_quorums_needs_none_for_other_changes():
+    assert plan({"a": {}}, {"a": AP}, keeps_omitted=True, needs_quorums=True) == []
+    assert len(plan({"a": {"r": 1, "w": 1}, "b": {"mode": "cp"}}, {}, needs_quorums=True)) == 2

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvbus.config.loader import NodeConfig, load_config
+from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.topology import Topology
 from kvbus.errors import ConfigError
 from kvbus.local.toml_writer import toml_text
@@ -76,7 +78,13 @@ def test_name_and_data_dir_make_a_single_node_cluster(tmp_path: Path) -> None:
     assert config.data_dir == str(tmp_path / "data")
     assert not config.faults_enabled
     default = config.keyspaces["default"]
-    assert (default.mode, default.n, default.r, default.w, default.availability) == ("ap", 1, 2, 2, "always")
+    assert (default.mode, default.n, default.r, default.w, default.availability) == (
+        "ap",
+        1,
+        "quorum",
+        "quorum",
+        "always",
+    )
 
 
 def test_every_section_is_read(tmp_path: Path) -> None:
@@ -89,8 +97,8 @@ def test_every_section_is_read(tmp_path: Path) -> None:
         ("n3", "dc1", "r1", 1.0),
     ]
     assert {name: (k.n, k.r, k.w, k.availability, k.conflicts) for name, k in config.keyspaces.items()} == {
-        "default": (3, 2, 3, "always", "siblings"),
-        "Ledger": (3, 1, 2, "quorum", "newest"),
+        "default": (3, "quorum", 3, "always", "siblings"),
+        "Ledger": (3, 1, "quorum", "quorum", "newest"),
     }
     assert (config.storage.sync, config.storage.interval_ms) == ("interval", 200)
     assert (config.storage.memory_bytes, config.storage.compression) == (64 << 20, "zstd")
@@ -126,13 +134,34 @@ def test_the_environment_wins_over_the_file(tmp_path: Path) -> None:
 def test_keyspace_from_the_environment_is_added_to_the_default(tmp_path: Path) -> None:
     for text in (MINIMAL, MINIMAL + "[keyspaces]\n"):
         keyspaces = load(tmp_path, text, {"KVBUS_KEYSPACES__CARTS__R": "1", "KVBUS_CLUSTER__REPLICAS": "3"}).keyspaces
-        assert {name: keyspace.r for name, keyspace in keyspaces.items()} == {"default": 2, "carts": 1}
+        assert {name: keyspace.r for name, keyspace in keyspaces.items()} == {"default": "quorum", "carts": 1}
         assert list(load(tmp_path, text).keyspaces) == ["default"]
 
 
-def test_r_and_w_default_to_two_capped_at_n(tmp_path: Path) -> None:
-    default = load(tmp_path, MINIMAL + "[cluster]\nreplicas = 1\n").keyspaces["default"]
-    assert (default.n, default.r, default.w) == (1, 1, 1)
+@pytest.mark.parametrize("replicas", ["1", "5", "{ dc1 = 5 }"])
+def test_r_and_w_default_to_a_majority(tmp_path: Path, replicas: str) -> None:
+    default = load(tmp_path, f"{MINIMAL}[cluster]\nreplicas = {replicas}\n").keyspaces["default"]
+    assert (default.r, default.w, default.preset) == ("quorum", "quorum", "R+W>N")
+
+
+@pytest.mark.parametrize("replicas", ["4", "{ dc1 = 2, dc2 = 2 }"])
+def test_four_replicas_in_two_data_centres_need_both_quorums(tmp_path: Path, replicas: str) -> None:
+    text = THREE.replace("{ dc1 = 2, dc2 = 1 }", replicas).replace("w = 3", "w = 3\nr = 2")
+    with pytest.raises(ConfigError, match=r'Ledger.*no default r and w; write r = "local_quorum"'):
+        load(tmp_path, text)
+    assert load(tmp_path, text.replace("r = 1", "r = 1\nw = 1")).keyspaces["Ledger"].w == 1
+
+
+def test_joining_node_needs_quorums_if_only_the_cluster_knows_its_data_centres(tmp_path: Path) -> None:
+    members = load(tmp_path, THREE).members
+    document = Topology.first(members=members, partitions=8, replicas={"dc1": 2, "dc2": 2}).state
+    config = load(tmp_path, MINIMAL + '[cluster]\njoin = ["tcp://a:1"]\n')
+    with pytest.raises(ConfigError, match=r"keyspaces.default.*no default r and w"):
+        config.with_topology(document)
+    stored = replace(document, keyspaces=(Keyspace(name="default", r="local_quorum"),))
+    assert config.with_topology(stored).keyspaces["default"].r == "local_quorum"
+    dropped = replace(document, dropped=(DroppedKeyspace("default", 0, "ap"),))
+    assert config.with_topology(dropped).keyspaces == {}
 
 
 def test_join_addresses_may_come_from_the_environment(tmp_path: Path) -> None:
@@ -308,7 +337,13 @@ def test_agreement_ignores_per_node_settings(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("before", "after"),
-    [("128", "64"), ("dc1 = 2", "dc1 = 3"), ("Ledger", "ledger"), ("tcp://a:2", "tcp://a:9"), ('"r7"', '"r8"')],
+    [
+        ("128", "64"),
+        ("dc1 = 2, dc2 = 1", "dc1 = 1, dc2 = 2"),
+        ("Ledger", "ledger"),
+        ("tcp://a:2", "tcp://a:9"),
+        ('"r7"', '"r8"'),
+    ],
 )
 def test_cluster_wide_difference_changes_the_agreement(tmp_path: Path, before: str, after: str) -> None:
     assert (

@@ -104,3 +104,13 @@ def test_edits_in_the_file_of_a_node_that_joined_are_named():
         "[cluster] replicas = 5",
         "[node] weight = 1.0",
     ]
+
+
+@pytest.mark.parametrize("stored", [2, 3, "quorum", "local_quorum"])
+def test_a_level_with_the_same_count_as_the_earlier_number_is_no_edit(stored):
+    def with_w(w):
+        return replace(FIRST, keyspaces={"default": Keyspace(name="default", w=w)})
+
+    node = Node(with_w(2))
+    node.decide(set_keyspace(w=stored))
+    assert node.start(with_w("quorum")) == node.start(with_w(2)) == []

@@ -12,6 +12,8 @@ from kvbus.core.quorum import (
     LEVELS,
     ReplicaSet,
     Requirement,
+    as_count,
+    is_same_quorum,
     level_clauses,
     majority,
     mask_of,
@@ -104,3 +106,18 @@ def test_subset_of_the_replicas_keeps_their_data_centres_and_the_epoch() -> None
     replicas = SIX._replace(dc_masks={"dc1": DC1, "dc2": 0b001000}, fallbacks=0b110000, epoch=7)
     assert replicas.among(0b010110) == ReplicaSet((1, 2, 4), 0b010110, {"dc1": 0b110, "dc2": 0}, 0b010000, 7)
     assert replicas.without(NodeIndex(0)) == replicas.among(0b111110)
+
+
+@pytest.mark.parametrize(("replicas", "counts"), [(1, [1, 1, 1, 1]), (4, [1, 3, 4, 4]), (5, [1, 3, 5, 5])])
+def test_level_without_data_centres_is_a_count(replicas: int, counts: list[int]) -> None:
+    assert [as_count(each, replicas) for each in ("one", "quorum", "all", 9)] == counts
+    assert as_count("local_quorum", replicas) == "local_quorum"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [(2, "quorum", True), (2, "all", True), (2, 3, True), (1, "quorum", False), (1, 2, False), ("all", "all", True),
+     ("quorum", "all", False), (2, "local_quorum", False), (2, None, False)],
+)  # fmt: skip
+def test_number_is_the_same_quorum_as_a_level_with_its_count(first: object, second: object, is_same: bool) -> None:
+    assert is_same_quorum(first, second, 2) is is_same_quorum(second, first, 2) is is_same

@@ -31,6 +31,7 @@ from kvbus.cli.cluster.init.templates import (
 )
 from kvbus.config.loader import load_config
 from kvbus.core.placement.table import PlacedNode
+from kvbus.core.topology.replication_factor import LOCAL_QUORUMS, needs_quorums
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
 from kvbus.local.toml_writer import toml_text
@@ -249,9 +250,10 @@ def _new_cluster_settings(
     replicas = {"replicas": {dc: min(_MAX_REPLICAS, dcs.count(dc)) for dc in dict.fromkeys(dcs)}} if dcs else {}
     members = [each.member() for each in nodes]
     placement = {**partitions, "raft_groups": groups, **replicas, "copysets": True}
+    quorums = LOCAL_QUORUMS if dcs and needs_quorums(replicas["replicas"], dcs) else dict[str, str]()
     return {
         "cluster": {"name": cluster, **placement, "initial_members": members},
-        "keyspaces": {"default": {"mode": "ap"}},
+        "keyspaces": {"default": {"mode": "ap", **quorums}},
         "security": {"insecure": True} if insecure else {"keys": "."},
     }
 

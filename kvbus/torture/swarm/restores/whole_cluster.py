@@ -20,6 +20,7 @@ from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.swarm.config_files import list_members
 from kvbus.torture.swarm.restores.aftermath import NEW_MEMBER, Aftermath, await_stability
 from kvbus.torture.swarm.restores.application import Application
+from kvbus.torture.swarm.session import new_keyspace
 
 RESTORE_FAULT = "restore_cluster"
 _RECOVERY_SECONDS = 60.0
@@ -81,7 +82,7 @@ class ClusterRestore:
             images[name] = world.take_image(name)
             self._application.write(is_kept=False)
             if self._adopts and rng.random() < 1 / len(names):
-                fields = {"name": f"after-{world.topology.epoch}", "mode": next(iter(self._modes.values()))}
+                fields = new_keyspace(f"after-{world.topology.epoch}", next(iter(self._modes.values())))
                 world.change_members("admin.keyspace", fields)
                 world.timeline.run(_RECOVERY_SECONDS, until=lambda: not world.pending_admin_commands)
             if name == joins_after:
