@@ -15,6 +15,7 @@ from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
 _PORTS = ("client", "peer", "gossip")
+_MAX_RAFT_GROUPS = 256
 
 
 def config_warnings(config: NodeConfig) -> list[str]:
@@ -23,6 +24,7 @@ def config_warnings(config: NodeConfig) -> list[str]:
         *_unusable_addresses(config),
         *address_warnings(config),
         *_replicas(config),
+        *_many_raft_groups(config),
         *_shared_hosts(config),
         *_empty_data_centres(config),
         *_critical_data_centres(config),
@@ -81,6 +83,17 @@ def _replicas(config: NodeConfig) -> list[str]:
     return [
         f"[cluster] replicas asks for {configured} replicas of each key, but the members can hold only {effective}; "
         "add members, or lower the replication factor"
+    ]
+
+
+def _many_raft_groups(config: NodeConfig) -> list[str]:
+    """Warn even without a CP keyspace, because the number cannot be changed when the first one is added."""
+    groups = config.raft_groups or config.partitions
+    if groups <= _MAX_RAFT_GROUPS or config.join:
+        return []
+    return [
+        f"CP keyspaces get {groups} Raft groups, each of which uses CPU time and memory even while it is idle; set "
+        "[cluster] raft_groups to 64 or less before the cluster's first start, because it cannot be changed later"
     ]
 
 

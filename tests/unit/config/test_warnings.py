@@ -104,3 +104,17 @@ def test_engine_that_ignores_a_quota_causes_a_warning(tmp_path: Path, engine: st
     keyspaces = {"default": Keyspace(name="default"), "logs": Keyspace(name="logs", quota_bytes=1)}
     warnings = config_warnings(replace(config(tmp_path), engine=engine, keyspaces=keyspaces))
     assert ["quota of keyspace logs" in warning for warning in warnings] == [True] * count
+
+
+@pytest.mark.parametrize(
+    ("cluster", "groups"),
+    [
+        ("partitions = 256", None),
+        ("partitions = 4096\nraft_groups = 8", None),
+        ("partitions = 4096", 4096),
+        ("partitions = 4096\nraft_groups = 512", 512),
+    ],
+)
+def test_many_raft_groups_cause_a_warning(tmp_path: Path, cluster: str, groups: int | None) -> None:
+    warnings = config_warnings(config(tmp_path, cluster=cluster))
+    assert [each.partition(",")[0] for each in warnings] == [f"CP keyspaces get {groups} Raft groups"] * bool(groups)
