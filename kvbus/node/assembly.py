@@ -172,9 +172,8 @@ def _context(
         # Reject clients until a peer accepts this node. The directory may have been emptied, which only the other
         # members can detect.
         links.record_rejection("its data directory is new", is_presumed=True)
-    elif identity.copy_of and has_peers and any(list(row) == [me] for row in topology.owners):
-        # The node would serve such a partition alone, although it may have moved or gained replicas since the copy was
-        # made.
+    elif identity.copy_of and has_peers:
+        # Since the copy was made, a keyspace may have been switched, and a partition may have moved.
         links.record_rejection(
             "its data directory is a copy that may be outdated; start another member, even with an empty data "
             "directory",

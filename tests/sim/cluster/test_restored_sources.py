@@ -6,6 +6,7 @@ import pytest
 
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
+from tests.sim.operated_cluster import OperatedCluster
 from tests.sim.rebalancing import (
     VALUES,
     assert_readable,
@@ -77,6 +78,25 @@ def test_restored_sole_replica_serves_no_request_until_a_peer_accepts_it(mode):
         world.heal()
         world.timeline.run(10)
         assert client.get(b"later").value == b"value"
+
+
+def test_copy_from_before_a_switch_serves_no_request_until_a_peer_accepts_it():
+    operated = OperatedCluster(3, {"default": "ap"})
+    world = operated.world
+    operated.await_ready()
+    copy = world.take_image("n1")
+    copy.stamped = "restored"
+    assert operated.switch("default") is None
+    for name in world.names:
+        world.kill(name)
+    operated.mount("n1", copy)
+    operated.run(5)
+    with world.client("n1") as client, pytest.raises(ShuttingDown, match="copy that may be outdated"):
+        client.put(b"lost", b"value")
+    world.start("n2")
+    world.start("n3")
+    operated.await_ready()
+    assert not operated.write(via="n1")
 
 
 def test_restored_sole_replica_does_not_elect_itself_under_its_old_topology():
