@@ -161,7 +161,7 @@ groups:
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} partitions of {{ $labels.cluster }} have lost all their replicas."
+          summary: "{{ $value }} partitions of {{ $labels.cluster }} have lost all their replicas, or a majority of their CP replicas."
           runbook: docs/operations/runbooks.md#kvbusdatalost
 
       - alert: KvbusWritesMayBeLost

@@ -147,7 +147,7 @@ def decide(
     """
     last = history[-1]
     if last.is_data_lost:
-        return Decision(0, "data lost", "data is lost, so scaling is suspended; run kvbus check")
+        return Decision(0, "data lost", "data may be lost, so scaling is suspended; run kvbus check")
     if last.unavailable:
         return Decision(0, "member away", f"{last.unavailable}: scaling is suspended until all members are up")
     if last.change:

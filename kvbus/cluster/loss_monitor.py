@@ -286,7 +286,7 @@ class LossMonitor:
         for node in losses.awaited_members():
             if after.entries[node].is_leaving and not document.entries[node].is_leaving:
                 name = after.entries[node].member.name
-                raise BadRequest(f"data is lost, and the volume of {name} could not return once it has left; {remedy}")
+                raise BadRequest(f"the volume of {name} could not return its data once {name} has left; {remedy}")
         keyspace = self._keyspaces.get(_switched_keyspace(document, after))
         if keyspace is not None and self._hides_lost_keys(keyspace, losses):
             raise BadRequest(f"data of {keyspace.name} is lost, and a switch would make that permanent; {remedy}")
@@ -363,7 +363,5 @@ def trace_losses(before: Document, after: Document, out: Effects) -> None:
         out.trace("data_lost", groups=groups, partitions=len(partitions), members=names(new.awaited_members()))
     elif any(lost(old)) and not (groups or partitions):
         out.trace("data_loss_ended")
-    incomplete = [group for group in new.groups_with(Outcome.INCOMPLETE) if new.groups[group].epoch > before.epoch]
-    if incomplete or not new.weakened_by.items() <= old.weakened_by.items():
-        nodes = [*new.weakened_by, *(node for group in incomplete for node in new.groups[group].directories)]
-        out.trace("writes_may_be_lost", groups=incomplete, partitions=len(new.weakened), members=names(nodes))
+    if not new.weakened_by.items() <= old.weakened_by.items():
+        out.trace("writes_may_be_lost", partitions=len(new.weakened), members=names(new.weakened_by))

@@ -2,15 +2,14 @@
 
 All members of a Raft group are a quorum even if they have lost their state (see :mod:`kvbus.consensus.quorum`). Without
 further rules, a group whose disks were emptied would therefore start again as if it were new. A replica that may have
-lost entries withholds its vote instead, until one of the first three rows applies:
+lost entries withholds its vote instead, until one of the first two rows applies:
 
 =====================================================  ==============================================================
 what is left of the group                              what happens
 =====================================================  ==============================================================
 Every majority includes an intact replica.             The group elects a leader as usual.
-An owner has data, but a majority has lost its state.  The topology records ``INCOMPLETE`` and raises the revisions.
 An operator has consented to the loss.                 The topology records ``ACCEPTED`` and raises the revisions.
-No owner can get the newest entry that is known.       The topology records ``LOST``, and the group refuses requests.
+Committed entries may be missing.                      The topology records ``LOST``, and the group refuses requests.
 =====================================================  ==============================================================
 
 The first volume that returns to a lost group may be one that was behind. The group therefore waits for a majority of
@@ -106,10 +105,16 @@ class GroupEvidence:
         # A group without keyspaces lacks no write that a client could miss. If it has no data left, it still waits for
         # its volumes, because they could not bring the other keyspaces' data back once the group had started again.
         is_harmless = outcome is Outcome.INCOMPLETE and not has_keyspaces
-        if outcome in (Outcome.LOST, Outcome.INCOMPLETE) and (is_harmless or self._consent() is not None):
-            outcome = Outcome.ACCEPTED
-        if outcome is None or (previous is not None and outcome is previous.outcome is Outcome.LOST):
+        if outcome in (Outcome.LOST, Outcome.INCOMPLETE):
+            outcome = Outcome.ACCEPTED if is_harmless or self._consent() is not None else Outcome.LOST
+        if outcome is None:
             return None
+        if outcome is Outcome.LOST and not self._has_original_data():
+            kept = (0, 0)
+        if previous is not None and outcome is previous.outcome is Outcome.LOST:
+            # The loss itself is unchanged, but the operator must know whether a replica is left.
+            updated = previous._replace(position=kept)
+            return None if updated.has_replica == previous.has_replica else updated
         # A decision that no remaining entry follows is replaced by this one.
         earlier = tuple(each for each in _continuations(previous) if outcome is Outcome.LOST or each[0] <= kept[0])
         term = max(0 if previous is None else previous.term, *(each.term for each in self._replicas))
@@ -123,7 +128,7 @@ class GroupEvidence:
     def _outcome(
         self, previous: GroupLoss | None, kept: tuple[int, int], witnesses: Collection[NodeIndex]
     ) -> Outcome | None:
-        """Return the outcome that applies without an operator's consent, or None if nothing has to be decided."""
+        """Return what is left of the group, or None if nothing has to be decided. ``INCOMPLETE`` means a minority."""
         newest, has_data = max(each.position for each in self._replicas), any(each.has_data for each in self._replicas)
         if previous is not None and previous.outcome is Outcome.LOST:
             is_back = has_data and kept == newest and self._has_majority_of_volumes(previous, witnesses)
@@ -159,7 +164,7 @@ class GroupEvidence:
         replicas = {
             node: report.groups[self.group]
             for node, report in self.reports.items()
-            if loss.directories.get(node) != report.directory_id
+            if _is_other_volume(loss.directories.get(node, ""), report)
         }
         if any(report.groups[self.group].has_data for node, report in self.reports.items() if node not in replicas):
             return False
@@ -175,11 +180,20 @@ class GroupEvidence:
         previous = self.losses.groups.get(self.group)
         lost_in = previous.epoch if previous is not None and previous.outcome is Outcome.LOST else 0
         consent = _find_consent(self.losses, self.group, self.reports.values(), after_epoch=lost_in)
-        # Only a force-removal also covers the replicas that lack entries because they replace the removed ones.
-        is_covered = consent is not None and all(
-            each in consent.directory_ids for each in self._lost_directories().values()
-        )
-        return None if consent is not None and consent.is_adoption and not is_covered else consent
+        if consent is None:
+            return None
+        unlisted = [node for node, each in self._lost_directories().items() if each not in consent.directory_ids]
+        if consent.is_adoption:
+            return None if unlisted else consent
+        # A consent also covers the recorded loss that precedes it, and the empty replicas that replace force-removed
+        # ones. A replica with data has lost the end of its log since.
+        has_later_loss = not lost_in and any(self.reports[node].groups[self.group].has_data for node in unlisted)
+        return None if has_later_loss else consent
+
+
+def _is_other_volume(directory_id: str, report: DirectoryReport) -> bool:
+    """Return whether a member has left the volume ``directory_id``. Restarts can change only the id's second part."""
+    return directory_id.partition("/")[0] != report.directory_id.partition("/")[0]
 
 
 def _continuations(loss: GroupLoss | None) -> tuple[tuple[int, tuple[int, int]], ...]:
@@ -285,8 +299,7 @@ def with_emptied_partitions(document: Document, reports: Reports) -> Losses:
     def is_back(node: NodeIndex) -> bool:
         if (report := reports.get(node)) is None or report.has_lost:
             return False
-        # Only another volume has another voter id.
-        return losses.emptied[node].partition("/")[0] != report.directory_id.partition("/")[0]
+        return _is_other_volume(losses.emptied[node], report)
 
     def has_returned(partition: int) -> bool:
         nodes = _volume_holders(document, losses.emptied, partition)

@@ -172,7 +172,7 @@ class NodeCollector(Collector):
         losses = node.topology.loss_report().stats()
         yield GaugeMetricFamily(
             "kvbus_lost_partitions",
-            "Partitions in the whole cluster whose replicas are all lost.",
+            "Partitions in the whole cluster that have lost all replicas, or a majority of their CP replicas.",
             value=losses["lost_partitions"],
         )
         yield GaugeMetricFamily(

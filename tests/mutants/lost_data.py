@@ -7,7 +7,7 @@ from typing import Any
 from kvbus.cluster import loss_monitor, loss_rules
 from kvbus.cluster.loss_rules import GroupEvidence
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.losses import Losses, Outcome
+from kvbus.core.topology.losses import GroupLoss, Losses
 from kvbus_modes.cp.raft.loss_guard import LossGuard
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
@@ -31,15 +31,14 @@ def first_volume_is_enough() -> None:
     replace_method(GroupEvidence, "_has_majority_of_volumes", lambda self, loss, witnesses: True)
 
 
-def lost_group_starts_empty() -> None:
-    """A group without any data is treated like one that has a surviving minority."""
-    original = GroupEvidence._outcome
+def minority_needs_no_consent() -> None:
+    """A group continues from a minority as if it had no keyspace."""
+    original = GroupEvidence.decide
 
-    def outcome(*given: Any) -> Outcome | None:
-        result = original(*given)
-        return Outcome.INCOMPLETE if result is Outcome.LOST else result
+    def decide(*given: Any, has_keyspaces: bool) -> GroupLoss | None:
+        return original(*given, has_keyspaces=False)
 
-    replace_method(GroupEvidence, "_outcome", outcome)
+    replace_method(GroupEvidence, "decide", decide)
 
 
 def revisions_are_not_raised() -> None:
@@ -60,15 +59,15 @@ def loss_is_not_logged() -> None:
 MUTANTS = [
     Mutant(
         "late-volume-is-overwritten", "the last copy of a write is discarded", late_volume_is_overwritten,
-        test=f"{_TABLE}[owners-behind-empty-empty-return]",
+        test="tests/sim/disks/test_lost_data.py::test_volume_from_before_two_losses_keeps_its_writes",
     ),
     Mutant(
         "first-volume-is-enough", "a group resumes from a volume that was behind", first_volume_is_enough,
         test=f"{_TABLE}[owners-empty-empty-empty-return]",
     ),
     Mutant(
-        "lost-group-starts-empty", "lost keys are reported as absent", lost_group_starts_empty,
-        test=f"{_TABLE}[owners-empty-empty-empty-accept]",
+        "minority-needs-no-consent", "lost keys are reported as absent", minority_needs_no_consent,
+        test=f"{_TABLE}[owners-behind-empty-empty-accept]",
     ),
     Mutant(
         "revisions-are-not-raised", "a fencing token is issued twice", revisions_are_not_raised,

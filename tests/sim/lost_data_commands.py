@@ -4,7 +4,7 @@ Three of six members hold the same partitions, and each of them gets a fate. The
 oracle does not depend on the modes of the keyspaces:
 
 1. The returning volumes bring back every acknowledged write, unless the operator has given it up.
-2. A CP key whose replicas are all lost is refused, and is never reported as absent.
+2. No acknowledged CP key is reported as absent without an operator's consent.
 3. The cluster reports missing writes, and reports no loss beside an intact majority or after the volumes are back.
 4. ``backup --keep 1`` never replaces the last backup that has the missing writes.
 """
@@ -74,7 +74,7 @@ class Cluster(OperatedCluster):
 
     def check_report(self):
         report = self.report
-        is_reported = report.is_data_lost or report.incomplete or report.weakened
+        is_reported = report.is_data_lost or report.weakened
         assert self.has_given_up or is_reported or not self.absent_keys(), "writes are missing without a report"
 
 
@@ -83,7 +83,7 @@ def run_case(kind, fates, command, ending):
     volumes, good = _apply_fates(cluster, fate_of)
     if sum(fate in (INTACT, BEHIND, ABSENT) for fate in fates) >= 2:
         assert not cluster.report.epoch, "the guard has misfired"
-    if kind == MIXED and {*fates} == {EMPTY}:
+    if kind == MIXED:
         assert cluster.read("other")[0] == 0, "lost CP keys are reported as absent"
     _run_command(cluster, command, fate_of)
     if all(name in cluster.up() for name in cluster.world.members()):
@@ -158,8 +158,7 @@ def _return_volumes(cluster, fate_of, volumes):
     cluster.settle()
     # A node whose Raft group has continued without some of its writes keeps them aside. The manual then rebuilds it.
     if diverged := [name for name in cluster.up() if cluster.node(name).links.is_diverged]:
-        assert "other" in cluster.written or cluster.has_given_up, "a node stays apart although no CP write is at stake"
-        cluster.has_given_up = True
+        assert cluster.has_given_up, "a group has continued without consent"
         cluster.start_empty(*diverged)
         cluster.settle()
     assert cluster.has_given_up or not cluster.absent_keys(), "the volumes have not brought all writes back"

@@ -3,7 +3,7 @@
 The oracle has four invariants, and the cluster must serve in the end:
 
 1. No member discards the last copy of an acknowledged write without a command.
-2. A key whose replicas are all lost is refused, and is never reported as absent.
+2. No acknowledged key is reported as absent without an operator's consent.
 3. No revision is issued twice.
 4. The cluster reports the loss.
 """
@@ -110,13 +110,15 @@ def run_case(layout, fates, ending):
     cluster = Cluster(layout)
     fate_of = dict(zip(cluster.members, fates, strict=True))
     volumes = _apply_fates(cluster, fate_of)
-    has_data = any(fate_of[name] in (INTACT, BEHIND, ROLLED_BACK) for name in cluster.owners)
-    has_served = _check_service(cluster, has_data=has_data, are_all_up=ABSENT not in fates)
+    has_served = _check_service(cluster, are_all_up=ABSENT not in fates)
+    if not has_served and ABSENT not in fates:
+        has_data = any(fate_of[name] != EMPTY for name in cluster.owners)
+        assert ("may be lost" in cluster.missing().message) == has_data
     if sum(fate in (INTACT, BEHIND) for fate in fates) >= 2 and BEHIND not in fates:
         assert has_served, "an intact majority serves"
         assert cluster.loss is None, "the guard has misfired"
     if ending == RETURN:
-        _return_volumes(cluster, fate_of, volumes, has_served=has_served)
+        _return_volumes(cluster, fate_of, volumes)
     else:
         _accept(cluster, fate_of)
     await_ready(cluster.world)
@@ -150,7 +152,7 @@ def _apply_fates(cluster, fate_of):
     return volumes
 
 
-def _check_service(cluster, *, has_data=True, are_all_up=True):
+def _check_service(cluster, *, are_all_up=True):
     """Read and write, and return whether the group serves."""
     missing, outcome = cluster.missing(), cluster.loss and cluster.loss.outcome
     if isinstance(missing, NoQuorum):
@@ -160,33 +162,24 @@ def _check_service(cluster, *, has_data=True, are_all_up=True):
             assert missing.details["cause"] == "data_lost"
             assert cluster.bystander in cluster.events("data_lost")
         return False
-    assert has_data, "lost keys are reported as absent"
-    if missing:
-        assert outcome is Outcome.INCOMPLETE, "the cluster does not report that writes are missing"
-        assert cluster.bystander in cluster.events("writes_may_be_lost")
+    assert not missing, "acknowledged keys are reported as absent"
     assert cluster.write()
     return True
 
 
-def _return_volumes(cluster, fate_of, volumes, *, has_served):
-    """Mount the latest volumes one at a time. A node that stays apart is emptied and rebuilt, as the manual says."""
-    kept_aside = set()
+def _return_volumes(cluster, fate_of, volumes):
+    """Mount the latest volumes one at a time. The group recovers every write without a command."""
     for name in [name for name, fate in fate_of.items() if fate == ABSENT]:
         cluster.start_on(name, volumes[name])
     if ABSENT in fate_of.values():
         cluster.run()
-        has_served = _check_service(cluster)
-    was_refused = not has_served
+        _check_service(cluster)
     for name in [name for name, fate in fate_of.items() if fate in (ROLLED_BACK, EMPTY)]:
         cluster.start_on(name, volumes[name])
         cluster.run()
-        if cluster.is_diverged(name):
-            assert not was_refused, "a group that has refused recovers from its volumes"
-            kept_aside |= cluster.stored_keys(name)
-            cluster.start_on(name, MemoryDisk())
-            cluster.run()
+        assert not cluster.is_diverged(name), "the group has continued without writes of this volume"
         _check_service(cluster)
-    assert cluster.missing() <= kept_aside, "the last copy of a write was overwritten"
+    assert cluster.missing() == set()
 
 
 def _accept(cluster, fate_of):
@@ -195,7 +188,7 @@ def _accept(cluster, fate_of):
         cluster.start_on(name, MemoryDisk())
     cluster.run()
     stored = set().union(*map(cluster.stored_keys, cluster.owners))
-    _check_service(cluster, has_data=bool(stored))
+    _check_service(cluster)
     cluster.accept_loss()
     assert cluster.loss is None or cluster.loss.outcome is Outcome.ACCEPTED
     assert cluster.missing().isdisjoint(stored)

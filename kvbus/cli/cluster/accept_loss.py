@@ -1,4 +1,4 @@
-"""``kvbus accept-loss``: continue without the data whose replicas are all lost."""
+"""``kvbus accept-loss``: continue without the data that the lost volumes had."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ def accept_loss(
 ) -> None:
     """Give up the data that "kvbus check" reports as lost, so that its keys can be written again.
 
-    Use this command only if the lost volumes cannot be mounted again. It lists what is lost, asks for confirmation, and
-    prints the command that restores the keys from a backup. Every key in a CP keyspace gets a higher revision. The
-    command also dismisses the note that writes may be lost.
+    Use this command only if the lost volumes cannot be mounted again. It lists what is lost and asks for confirmation.
+    Keys that have a replica left continue from it. For the others, the command prints how to restore them from a
+    backup. Every key in a CP keyspace gets a higher revision. The command also dismisses the note that writes may be
+    lost.
     """
     with report_errors(output):
         survey = _survey(cluster)
@@ -60,6 +61,8 @@ def accept_loss(
         say("the loss is accepted, and all keys can be read and written")
     if obstacle:
         print_stderr(f"the loss is accepted, but {obstacle}")
+    if losses.report.surviving and output is not Output.JSON:
+        say("the remaining replicas may lack the latest writes, so check those of your applications")
     if restore and output is not Output.JSON:
         say("to restore the lost keys, find the last complete backup from before the loss, and restore it:")
         say("  kvbus backups LOCATION")
@@ -71,7 +74,7 @@ def accept_loss(
 
 def restore_command(losses: ClusterLosses) -> str | None:
     """Return the command that restores the lost keys, with placeholders for the backup, or None if none are lost."""
-    keyspaces = " ".join(f"--ks {shell_word(name)}" for name in losses.lost)
+    keyspaces = " ".join(f"--ks {shell_word(name)}" for name in losses.to_restore)
     return f"kvbus restore LOCATION --at BACKUP --if-absent {keyspaces}" if keyspaces else None
 
 

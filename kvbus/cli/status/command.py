@@ -65,7 +65,7 @@ def status(
 
 def _draw_nodes(survey: Survey) -> None:
     up, total = sum(member_state(node, survey.reports[node.name]).is_up for node in survey.members), len(survey.members)
-    loss = ", but data is lost" if survey.losses.is_data_lost else ""
+    loss = f", but {survey.losses.summary}" if survey.losses.is_data_lost else ""
     style = "bold green" if up == total and not loss else "bold red"
     print_styled(f"cluster {survey.hello['cluster']}: {up} of {total} nodes up{loss}\n", style)
     headings = [

@@ -32,6 +32,12 @@ class ClusterLosses(NamedTuple):
         return {name: partitions for keyspaces, partitions in kinds if partitions for name in keyspaces}
 
     @property
+    def to_restore(self) -> list[str]:
+        """The keyspaces that have lost all replicas of some keys."""
+        kinds = (self.raft_keyspaces, self.report.without_replica), (self.other_keyspaces, self.report.emptied)
+        return [name for keyspaces, partitions in kinds if partitions for name in keyspaces]
+
+    @property
     def incomplete(self) -> dict[str, Sequence[int]]:
         """The partitions that may lack acknowledged writes, for each keyspace that has any."""
         kinds = (self.raft_keyspaces, self.report.incomplete), (self.other_keyspaces, self.report.weakened)
@@ -41,12 +47,13 @@ class ClusterLosses(NamedTuple):
         """Say which data is lost, or return an empty string."""
         report = self.report
         kinds = (
-            (report.refused, self.raft_keyspaces, "requests for them are refused"),
+            (report.without_replica, self.raft_keyspaces, "requests for them are refused"),
+            (report.surviving, self.raft_keyspaces, "they are refused, because the remaining replica may lack writes"),
             (report.emptied, self.other_keyspaces, "they can read as missing"),
         )
         shares = [f"{self._share(lost, keyspaces)} ({effect})" for lost, keyspaces, effect in kinds if lost]
         cause = f"{', '.join(report.members)} started without their data"
-        return f"data is lost: {' and '.join(shares)}, because {cause}" if shares else ""
+        return f"{report.summary}: {' and '.join(shares)}, because {cause}" if shares else ""
 
     def incomplete_text(self) -> str:
         """Say which writes may be lost, or return an empty string."""

@@ -15,12 +15,13 @@ class LossReport(NamedTuple):
 
     Attributes:
         epoch: The last epoch in which a loss was found, or 0.
-        refused: The partitions whose Raft groups have lost their data, and therefore refuse all requests.
+        refused: The partitions whose Raft groups may have lost writes, and therefore refuse all requests.
         emptied: The partitions that have lost all replicas in the other keyspaces, and keep serving.
         members: The members that have lost their replicas of ``refused`` and ``emptied``.
         incomplete: The partitions whose Raft groups have continued from a minority, and may lack writes.
         incomplete_members: The members that had lost their replicas of ``incomplete`` and ``weakened``.
         weakened: The partitions that have lost a majority of their replicas in the other keyspaces.
+        surviving: Those of ``refused`` of which a replica is left.
     """
 
     epoch: int = 0
@@ -30,6 +31,7 @@ class LossReport(NamedTuple):
     incomplete: Sequence[int] = ()
     incomplete_members: Sequence[str] = ()
     weakened: Sequence[int] = ()
+    surviving: Sequence[int] = ()
 
     @classmethod
     def of(cls, document: Document, raft_group_of: Sequence[int]) -> LossReport:
@@ -44,14 +46,16 @@ class LossReport(NamedTuple):
             return [document.entries[node].member.name for node in sorted({*nodes})]
 
         rebuilt = [node for each in losses.groups_with(Outcome.INCOMPLETE) for node in losses.groups[each].directories]
+        refused = partitions(Outcome.LOST)
         return cls(
             epoch=losses.epoch,
-            refused=partitions(Outcome.LOST),
+            refused=refused,
             emptied=sorted(losses.partitions),
             members=names(losses.awaited_members()),
             incomplete=partitions(Outcome.INCOMPLETE),
             incomplete_members=names([*rebuilt, *losses.weakened_by]),
             weakened=sorted(losses.weakened),
+            surviving=[each for each in refused if losses.groups[raft_group_of[each]].has_replica],
         )
 
     @classmethod
@@ -68,6 +72,16 @@ class LossReport(NamedTuple):
     def is_data_lost(self) -> bool:
         """Whether some partitions wait for their volumes, or for the operator's consent to continue without them."""
         return bool(self.refused or self.emptied)
+
+    @property
+    def summary(self) -> str:
+        """The words for a loss that :attr:`is_data_lost` reports. It is certain only if no replica is left."""
+        return "data is lost" if self.emptied or self.without_replica else "data may be lost"
+
+    @property
+    def without_replica(self) -> list[int]:
+        """Those of ``refused`` of which no replica is left."""
+        return sorted({*self.refused} - {*self.surviving})
 
     def stats(self) -> dict[str, int]:
         """Return the gauges by name."""

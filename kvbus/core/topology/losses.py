@@ -23,9 +23,9 @@ class Outcome(StrEnum):
     """What has become of a Raft group whose majority has lost its state. The values are stored.
 
     Attributes:
-        LOST: No owner can supply the group's writes, so the group refuses all requests.
+        LOST: The owners may lack some of the group's writes, so the group refuses all requests.
         RETURNED: The group was lost, and continues because a majority of its members have their data again.
-        INCOMPLETE: The group continues from a minority, so acknowledged writes may be lost.
+        INCOMPLETE: The group has continued from a minority without consent. Only old topologies record this.
         ACCEPTED: The group continues from whatever is left, with the operator's consent.
     """
 
@@ -41,7 +41,7 @@ class GroupLoss(NamedTuple):
     Attributes:
         epoch: The epoch in which the outcome was decided.
         term: The lowest term of the entries that the group appends when it continues. All earlier terms are lower.
-        position: The term and the index of the last entry that the group has kept.
+        position: The term and the index of the last entry that the group has kept, or zeros if it has none.
         earlier: ``term`` and ``position`` of the earlier losses after which the group has continued, oldest first.
     """
 
@@ -51,6 +51,11 @@ class GroupLoss(NamedTuple):
     term: int = 0
     position: tuple[int, int] = (0, 0)
     earlier: tuple[tuple[int, tuple[int, int]], ...] = ()
+
+    @property
+    def has_replica(self) -> bool:
+        """Whether an owner still has data of the group."""
+        return self.position != (0, 0)
 
 
 class Consent(NamedTuple):

@@ -195,6 +195,14 @@ def test_directory_that_cannot_be_adopted_is_refused_with_the_remedy():
         world.adopt("n1", "monday")
 
 
+def accept_loss(world):
+    """Give up the writes that the rolled-back majority lacks, for which its Raft groups wait."""
+    assert world.processes["n1"].node.topology.lost_groups
+    world.change_members("admin.accept_loss", {}, via="n1")
+    world.timeline.poll(30, lambda: not world.topology.lost_groups)
+    world.timeline.run(5)
+
+
 @pytest.mark.parametrize(("seed", "late_seconds"), [(1, 10), (2, 1.5), (3, 1.5), (4, 2.0), (5, 1.2)])
 def test_two_nodes_serve_if_the_newest_image_boots_late_without_adoption(seed, late_seconds):
     world = cluster(seed)
@@ -214,6 +222,7 @@ def test_two_nodes_serve_if_the_newest_image_boots_late_without_adoption(seed, l
     world.timeline.run(8)
     world.timeline.poll(40, lambda: len(ready(world)) >= 2)
     assert {"n1", "n2"} <= set(ready(world))
+    accept_loss(world)
     ledger.check("n1")
     ledger.write(b"after the restore")
     if late_seconds == 10:
@@ -246,6 +255,7 @@ def test_majority_that_has_continued_outlasts_a_member_with_a_higher_log(seed, e
     world.start("n3")
     world.timeline.run(15)
     assert (events(world, "fatal"), ready(world)) == (["n3"], ["n1", "n2"])
+    accept_loss(world)
     assert world.client("n2", keyspace="ledger").get(KEYS[0]).values == [b"after the restore"]
 
 

@@ -179,6 +179,8 @@ def test_corrupt_leader_reports_that_the_intact_replica_is_too_far_behind(monkey
     world.skip_directory_wait()
     for name in ("n2", "n3"):
         world.start(name)
+    world.timeline.run(8)
+    world.change_members("admin.accept_loss", {})
     wait_until_repaired(world)
     client = world.client("n1")
     client.put(b"late", VALUE)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvbus.cluster.rollback_detector import MAX_STARTS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import NO_LOSSES, Outcome
 from kvbus.errors import NoQuorum
@@ -221,6 +222,8 @@ def rebuild_from_one_owner(cluster):
     cluster.world.kill(survivor)
     volumes = start_empty(cluster.world, others)
     cluster.world.start(survivor)
+    cluster.run()
+    cluster.accept_loss()
     await_ready(cluster.world)
     return volumes
 
@@ -240,9 +243,40 @@ def test_earlier_remedy_does_not_cover_the_loss_of_two_log_tails(remedy):
         lose_tail(cluster.world, name, 0.5, flushes=False)
     cluster.world.start(survivor)
     cluster.run()
-    assert cluster.missing() != set()
-    assert cluster.loss.outcome is Outcome.INCOMPLETE
+    assert cluster.missing().details["cause"] == "data_lost"
+    cluster.accept_loss()
     assert cluster.write()
+
+
+def test_restarts_of_a_rolled_back_majority_are_no_returning_volumes():
+    cluster = Cluster()
+    world, (survivor, *others) = cluster.world, cluster.owners
+    assert cluster.write()
+    images = {name: world.take_image(name) for name in others}
+    world.kill(survivor)
+    cluster.run()
+    assert cluster.write(5)
+    world.timeline.run(3)
+    for name, image in images.items():
+        cluster.start_on(name, image)
+    world.start(survivor)
+    cluster.run()
+    for _ in range(MAX_STARTS + 1):
+        for name in others:
+            world.kill(name)
+            world.start(name)
+        world.timeline.run(0.2)
+    cluster.run()
+    assert cluster.missing().details["cause"] == "data_lost"
+
+
+def test_refusal_says_whether_a_replica_is_left():
+    cluster, volumes = lost_group()
+    name = cluster.owners[0]
+    for disk, words in ((volumes[name], "may be lost"), (MemoryDisk(), "is lost")):
+        cluster.start_on(name, disk)
+        cluster.run()
+        assert words in cluster.missing().message
 
 
 def test_volume_from_before_two_losses_keeps_its_writes():
@@ -331,6 +365,7 @@ def test_volume_that_returns_without_further_writes_rejoins_its_group():
     volumes = start_empty(world, [name for name in cluster.owners if name != survivor])
     world.start(survivor)
     cluster.run()
+    cluster.accept_loss()
     assert cluster.write()
     for name, volume in volumes.items():
         cluster.start_on(name, volume)

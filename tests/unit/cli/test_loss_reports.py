@@ -29,6 +29,7 @@ LOST = Losses(
     epoch=4,
 )
 INCOMPLETE = Losses(groups={0: GroupLoss(Outcome.INCOMPLETE, 4, {0: "a", 1: "b"})}, epoch=4)
+MINORITY = Losses(groups={2: GroupLoss(Outcome.LOST, 4, {1: "b", 2: "c"}, position=(3, 200))}, epoch=4)
 ENDED = Losses(groups={0: GroupLoss(Outcome.RETURNED, 5, {0: "a"}), 2: GroupLoss(Outcome.ACCEPTED, 5, {})}, epoch=4)
 
 
@@ -58,7 +59,7 @@ def test_a_cluster_without_a_loss_reports_none():
 
 def test_the_reply_lists_every_partition_of_a_lost_group():
     report = LossReport.from_reply(survey_with(LOST).topology)
-    assert report == LossReport(4, [2, 3, 6, 7], [2, 5], ["n2", "n3"], [], [], [])
+    assert report == LossReport(4, [2, 3, 6, 7], [2, 5], ["n2", "n3"], [], [], [], [])
     assert report.stats() == {"lost_partitions": 5, "incomplete_partitions": 0}
 
 
@@ -146,6 +147,20 @@ def run(monkeypatch):
 def test_accept_loss_changes_nothing_if_nothing_is_lost(run):
     result, requests = run(survey_with(ENDED), options=())
     assert (result.exit_code, result.output, requests) == (0, "no data is lost, so nothing was changed\n", [])
+
+
+def test_loss_of_a_majority_fails_the_check_but_needs_no_restore(run):
+    (finding,) = findings(survey_with(MINORITY))
+    assert finding.message.startswith("data may be lost: about 25% of the keys of bank, locks (they are refused")
+    result, _ = run(survey_with(MINORITY), survey_with(ENDED))
+    assert (result.exit_code, "restore" in result.output, "latest writes" in result.output) == (0, False, True)
+
+
+def test_groups_without_a_replica_still_need_a_restore_beside_the_others(run):
+    losses = replace(MINORITY, groups={**MINORITY.groups, 6: LOST.groups[6]})
+    result, _ = run(survey_with(losses), survey_with(ENDED))
+    assert result.output.startswith("data is lost: about 25%")
+    assert "--if-absent --ks bank --ks locks\n" in result.output
 
 
 def test_accept_loss_needs_consent(run):

@@ -155,7 +155,7 @@ ADOPTION = Consent(4, frozenset({0}), ("d0/0", "d1"), is_adoption=True)
 @pytest.mark.parametrize(
     ("third", "consents", "outcome", "is_raised"),
     [
-        (INTACT, (), Outcome.INCOMPLETE, True),
+        (INTACT, (), Outcome.LOST, False),
         (INTACT, (ADOPTION._replace(is_adoption=False),), Outcome.ACCEPTED, True),
         (INTACT, (ADOPTION,), Outcome.ACCEPTED, False),
         (EMPTIED, (), Outcome.LOST, False),

@@ -61,8 +61,8 @@ def outcome(*arguments, **options):
     return loss and Outcome(loss.outcome)
 
 
-def recorded(outcome, directory_ids, term=1000):
-    return Losses(groups={0: GroupLoss(outcome, 5, dict(enumerate(directory_ids)), term)})
+def recorded(outcome, directory_ids, term=1000, position=(0, 0)):
+    return Losses(groups={0: GroupLoss(outcome, 5, dict(enumerate(directory_ids)), term, position)})
 
 
 def consent(*directory_ids, epoch=6, partition=0, is_adoption=False):
@@ -78,10 +78,10 @@ def consent(*directory_ids, epoch=6, partition=0, is_adoption=False):
         ([EMPTIED, INTACT, BEHIND], None),
         ([EMPTIED, INTACT], None),
         ([EMPTIED, EMPTIED, INTACT, BEHIND], None),
-        ([EMPTIED, EMPTIED, INTACT], INCOMPLETE),
-        ([EMPTIED, VOLUME, NEW], INCOMPLETE),
-        ([EMPTIED, EMPTIED, ROLLED_BACK], INCOMPLETE),
-        ([EMPTIED, EMPTIED, EMPTIED, INTACT, INTACT], INCOMPLETE),
+        ([EMPTIED, EMPTIED, INTACT], LOST),
+        ([EMPTIED, VOLUME, NEW], LOST),
+        ([EMPTIED, EMPTIED, ROLLED_BACK], LOST),
+        ([EMPTIED, EMPTIED, EMPTIED, INTACT, INTACT], LOST),
         ([EMPTIED], LOST),
         ([EMPTIED, EMPTIED, EMPTIED], LOST),
         ([EMPTIED, EMPTIED, UNUSED_VOTER], LOST),
@@ -99,7 +99,7 @@ def test_outcome_of_a_first_loss(replicas, expected):
         ([EMPTIED, BEHIND], 51, None),
         ([EMPTIED, BEHIND], 52, LOST),
         ([replica(10), BEHIND], 51, None),
-        ([EMPTIED, ROLLED_BACK], 51, INCOMPLETE),
+        ([EMPTIED, ROLLED_BACK], 51, LOST),
         ([EMPTIED, EMPTIED], 1, LOST),
     ],
 )
@@ -124,34 +124,58 @@ def test_silent_member_counts_as_having_lost_its_entries(replicas, size, expecte
         ([VOLUME, EMPTIED, witness(100)], [2], RETURNED),
         ([VOLUME, EMPTIED, EMPTIED], [2], None),
         ([ROLLED_BACK, EMPTIED, witness(100)], [2], None),
-        ([EMPTIED, witness(1), witness(1)], [1, 2], None),
+        ([EMPTIED, witness(1), witness(1)], [1, 2], LOST),
     ],
 )
 def test_lost_group_waits_for_a_majority_of_its_volumes(replicas, witnesses, expected):
-    assert outcome(replicas, recorded(LOST, ["a", "b", "c"]), witnesses) is expected
+    assert outcome(replicas, recorded(LOST, "abc", position=(1, 1)), witnesses) is expected
 
 
 def test_image_that_was_outdated_at_the_loss_is_no_returned_volume():
-    assert outcome([VOLUME, ROLLED_BACK, EMPTIED], recorded(LOST, ["a", "v1", "v2"])) is None
+    assert outcome([VOLUME, ROLLED_BACK, EMPTIED], recorded(LOST, ["a", "v1", "v2"], position=(1, 1))) is None
 
 
 def test_data_that_emptied_owners_have_written_is_not_taken_for_the_original():
     group = evidence([VOLUME] * 3)
     reports = {node: report._replace(is_emptied=True) for node, report in group.reports.items()}
-    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is LOST
-    assert outcome([VOLUME] * 3, recorded(LOST, ["a", "b", "v2"])) is None
+    loss = replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=False)
+    assert (loss.outcome, loss.has_replica) == (LOST, False)
+    assert outcome([VOLUME] * 3, recorded(LOST, ["a", "b", "v2"], position=VOLUME.position)) is None
+
+
+def test_consent_keeps_the_data_that_emptied_owners_have_written():
+    group = evidence([VOLUME] * 3, Losses(consents=consent("v0", "v1", "v2")))
+    reports = {node: report._replace(is_emptied=True) for node, report in group.reports.items()}
+    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).position == VOLUME.position
 
 
 def test_replica_that_an_emptied_directory_has_rebuilt_has_the_original_data():
     group = evidence([EMPTIED, EMPTIED, INTACT])
     reports = {node: report._replace(has_lost=True, is_emptied=True) for node, report in group.reports.items()}
-    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is INCOMPLETE
+    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).has_replica
+
+
+def test_minority_continues_with_one_further_volume():
+    losses = recorded(LOST, ["v0", "v1"], position=BEHIND.position)
+    assert outcome([EMPTIED, EMPTIED, BEHIND], losses) is None
+    assert outcome([EMPTIED, VOLUME, BEHIND], recorded(LOST, ["v0", "a"])) is RETURNED
+
+
+def test_directory_whose_id_has_changed_in_a_restart_is_no_returned_volume():
+    losses = recorded(LOST, ["v0/earlier", "v1/earlier"], position=BEHIND.position)
+    assert outcome([ROLLED_BACK, ROLLED_BACK, BEHIND], losses) is None
+
+
+def test_record_of_a_lost_group_follows_its_last_replica():
+    without, with_replica = recorded(LOST, "abc"), recorded(LOST, "abc", position=VOLUME.position)
+    assert decide([VOLUME, EMPTIED, EMPTIED], without) == with_replica.groups[0]
+    assert decide([EMPTIED] * 3, with_replica) == without.groups[0]
 
 
 def test_decision_is_made_once_for_each_set_of_directories():
     assert outcome([EMPTIED, EMPTIED], recorded(ACCEPTED, ["v0", "v1"])) is None
     assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "v1"], term=3)) is None
-    assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "earlier"])) is INCOMPLETE
+    assert outcome([EMPTIED, EMPTIED, INTACT], recorded(INCOMPLETE, ["v0", "earlier"])) is LOST
     assert outcome([EMPTIED, BEHIND, witness(100)], recorded(INCOMPLETE, ["v0"], term=3), [2]) is LOST
     assert outcome([EMPTIED, BEHIND, witness(100)], recorded(ACCEPTED, ["v0"]), [2]) is None
 
@@ -190,9 +214,16 @@ def test_group_that_a_force_removal_has_shrunk_needs_a_decision(is_adoption, exp
     assert outcome([INTACT, BEHIND], losses) is None
 
 
-@pytest.mark.parametrize(("is_adoption", "expected"), [(False, ACCEPTED), (True, INCOMPLETE)])
+@pytest.mark.parametrize(("is_adoption", "expected"), [(False, ACCEPTED), (True, LOST)])
 def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_list(is_adoption, expected):
     group = evidence([EMPTIED, EMPTIED, INTACT], Losses(consents=consent("other", is_adoption=is_adoption)))
+    intact_directories = {node: report._replace(has_lost=False) for node, report in group.reports.items()}
+    assert replace(group, reports=intact_directories).decide(EPOCH, (), has_keyspaces=True).outcome is expected
+
+
+@pytest.mark.parametrize(("losses", "expected"), [(NO_LOSSES, LOST), (recorded(LOST, ["v0", "v1"]), ACCEPTED)])
+def test_consent_covers_an_unlisted_replica_with_data_only_if_its_loss_was_on_record(losses, expected):
+    group = evidence([ROLLED_BACK, EMPTIED, INTACT], replace(losses, consents=consent()))
     intact_directories = {node: report._replace(has_lost=False) for node, report in group.reports.items()}
     assert replace(group, reports=intact_directories).decide(EPOCH, (), has_keyspaces=True).outcome is expected
 
@@ -208,7 +239,8 @@ def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_li
     ids=["continued", "continued in that term", "lost", "never acted on"],
 )
 def test_decision_remembers_where_the_group_has_continued_before(replicas, earlier):
-    loss = decide(replicas, recorded(INCOMPLETE, "ab"))
+    consents = consent("v0", "v1") if replicas[2].has_data else ()
+    loss = decide(replicas, replace(recorded(INCOMPLETE, "ab"), consents=consents))
     assert loss.earlier == earlier
     assert decode_document(document(Losses(groups={0: loss})).encode()).losses.groups == {0: loss}
 
@@ -468,7 +500,7 @@ MOVED_HERE = "a replica that replaces a removed member, in an intact directory"
         ([UNUSED_VOTER, MOVED_HERE, MOVED_HERE], {1}, LOST),
         ([UNUSED_VOTER, MOVED_HERE, EMPTIED], {0}, LOST),
         ([MOVED_HERE, MOVED_HERE, MOVED_HERE], {0}, LOST),
-        ([BEHIND, MOVED_HERE, MOVED_HERE], {0}, INCOMPLETE),
+        ([BEHIND, MOVED_HERE, MOVED_HERE], {0}, LOST),
     ],
 )
 def test_group_that_lost_its_majority_before_it_had_a_keyspace_starts_only_while_it_is_new(replicas, unused, expected):

@@ -662,10 +662,11 @@ class Dispatcher:
 
     def _data_lost(self, group_id: int) -> NoQuorum:
         topology = self._topology
-        voters, lost = topology.raft_voters[group_id], mask_of(list(topology.state.losses.groups[group_id].directories))
+        loss = topology.state.losses.groups[group_id]
+        voters, lost = topology.raft_voters[group_id], mask_of(list(loss.directories))
         return NoQuorum(
-            f"the key's data is lost, because {', '.join(topology.names(lost))} started without it; the request was "
-            "not applied; mount their volumes again, or see kvbus check",
+            f"the key's data {'may be' if loss.has_replica else 'is'} lost, because {', '.join(topology.names(lost))} "
+            "started without it; the request was not applied; mount their volumes again, or see kvbus check",
             details={"required": len(voters) // 2 + 1, "alive": len(voters) - lost.bit_count(), "cause": "data_lost"},
         )
 
