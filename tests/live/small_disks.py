@@ -11,6 +11,7 @@ from time import monotonic, sleep
 
 from kvbus.client import Client
 from kvbus.errors import ClientError
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from tests.live.issued_versions import IssuedVersions
 from tests.live.local_cluster import LocalCluster
 from tests.live.private_mounts import PrivateMounts, make_image
@@ -112,11 +113,12 @@ class Writer:
 
 @contextmanager
 def small_disk(nodes: LocalCluster, name: str, kind: str, image: Path) -> Iterator[Disk]:
-    """Mount a small file system at a node's data directory."""
+    """Mount a small file system at the data directory of a founding member."""
     with PrivateMounts() as mounts:
         if kind == "ext4":
             make_image(image, _DISK_BYTES)
             mounts.mount_image(image, nodes.data(name))
         else:
             mounts.mount_memory(nodes.data(name), _DISK_BYTES)
+        (mounts.view(nodes.data(name)) / NEW_CLUSTER_NAME).touch()
         yield Disk(mounts, nodes.data(name))

@@ -14,6 +14,7 @@ import pytest
 from kvbus.client import Client
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
+from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.local_cluster import run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
@@ -34,6 +35,7 @@ class Machines:
             make_image(self._disk(name), _IMAGE_BYTES)
             nodes.data(name).mkdir(parents=True, exist_ok=True)
             self.format(name)
+            (mounts.view(nodes.data(name)) / NEW_CLUSTER_NAME).touch()
         nodes.start_within(dict.fromkeys(nodes.names, mounts.within))
 
     def _disk(self, name):
