@@ -38,6 +38,7 @@ from kvbus.core.topology.replication_factor import (
     QUORUM_OPTIONS,
     ReplicationFactor,
     document_needs_quorums,
+    find_without_quorums,
     raise_replicas,
 )
 from kvbus.errors import BadRequest, NoQuorum, Unsupported
@@ -64,6 +65,7 @@ class ChangeRequests:
     Args:
         keyspaces: The keyspaces that this node currently serves.
         links: The node's links, which show the members that are running.
+        default_quorum_keyspaces: The keyspaces for which this node's file omits ``r`` or ``w``.
         former_placements: The placements that this node's file has named at earlier starts, by keyspace.
         modes: The modes that this node runs, by name.
         installed: The capabilities of the modes that this node has, by name.
@@ -79,6 +81,7 @@ class ChangeRequests:
         cluster: str,
         leader_dc: str,
         file_keyspaces: Mapping[str, Keyspace],
+        default_quorum_keyspaces: Collection[str],
         former_placements: Mapping[str, str],
         modes: Mapping[str, Mode],
         installed: Mapping[str, Capabilities],
@@ -87,7 +90,7 @@ class ChangeRequests:
         self._installed_modes, self._frame_conflict = installed, frame_conflict
         self._cluster, self._leader_dc = cluster, leader_dc
         self._configured_keyspaces = dict(file_keyspaces)
-        self._former_placements = former_placements
+        self._former_placements, self._default_quorum_keyspaces = former_placements, default_quorum_keyspaces
         self._keyspaces, self._modes = keyspaces, modes
         self._links = links
         self._feature_gate = feature_gate
@@ -211,7 +214,14 @@ class ChangeRequests:
             addresses = [(each.client, each.peer, each.gossip) for each in (existing.member, member)]
             if existing.voter != voter or addresses[0] != addresses[1]:
                 raise BadRequest(f"{member.name!r} is already a running member; give the new node another name")
-        return changes.add_member(document, member, voter)
+        after = changes.add_member(document, member, voter)
+        self._require_quorums(after)
+        return after
+
+    def _require_quorums(self, document: Document) -> None:
+        """Refuse a layout in which a keyspace of the configuration files would be left without ``r`` or ``w``."""
+        if name := find_without_quorums(document, self._default_quorum_keyspaces):
+            raise BadRequest(f"{NO_DEFAULT_QUORUMS}; first run: kvbus keyspace set {name} {QUORUM_OPTIONS}")
 
     def _force_remove(self, document: Document, name: str) -> Document:
         """Force-remove members, unless the remaining members could be left without a way to change the topology.
@@ -257,9 +267,11 @@ class ChangeRequests:
 
     def _raise_replicas(self, replicas: ReplicationFactor, document: Document) -> Document:
         keyspaces = self._keyspaces_in(document).values()
-        return raise_replicas(
+        after = raise_replicas(
             document, replicas, [ks for ks in keyspaces if self._installed_modes[ks.mode].uses_quorums]
         )
+        self._require_quorums(replace(document, replicas=after.replicas))
+        return after
 
     def _set_keyspace(
         self, name: str, generation: int | None, fields: Mapping[str, object], document: Document

@@ -321,6 +321,7 @@ def _change_requests(
         cluster=config.cluster,
         leader_dc=config.leader_dc,
         file_keyspaces=file_keyspaces,
+        default_quorum_keyspaces=config.default_quorum_keyspaces,
         former_placements=identity.placements,
         modes=registry.modes,
         installed=registry.capabilities,

@@ -10,11 +10,12 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest
 from kvbus.sim import world as world_module
 from kvbus.testing.plugin import _simulated
-from tests.sim.node_requests import order
+from tests.sim.node_requests import ask, order, refusal
 from tests.sim.saved_keyspace import SavedKeyspace
 from tests.sim.worlds import settled_world
 
 LOCAL = {"r": "local_quorum", "w": "local_quorum"}
+ADDRESSES = {name: f"tcp://n9:{port}" for port, name in enumerate(("client", "peer", "gossip"), 1)}
 
 
 @pytest.fixture
@@ -39,6 +40,23 @@ def test_default_quorums_grow_with_the_replicas_of_one_data_centre(default_world
     order(world, "n1", "replicas", replicas=5)
     world.timeline.run(60, until=lambda: world.is_agreed() and not world.is_rebalancing())
     assert world.client("n1").put(b"key", b"value", receipt=True).receipt["acks"] >= 3
+
+
+@pytest.mark.parametrize("quorums", [LOCAL, {"r": "quorum", "w": "quorum"}], ids=str)
+@pytest.mark.parametrize(
+    ("replicas", "op", "fields"),
+    [
+        (3, "replicas", {"replicas": {"dc1": 3, "west": 3}}),
+        (4, "join", {"name": "n9", "dc": "west", "voter": "v", **ADDRESSES}),
+    ],
+    ids=["replicas", "join"],
+)
+def test_second_data_centre_needs_a_choice_of_quorums(default_world, replicas, op, fields, quorums):
+    world = default_world(4, replicas=replicas)
+    code, message = refusal(ask(world, "n1", f"admin.{op}", **fields))
+    assert (code, "kvbus keyspace set default --r local_quorum" in message) == ("bad_request", True)
+    order(world, "n1", "keyspace", name="default", **quorums)
+    order(world, "n1", op, **fields)
 
 
 @pytest.mark.parametrize(("counts", "quorum"), [({"a": 2, "b": 2}, "local_quorum"), ({"a": 2, "b": 1}, "quorum")])
