@@ -28,7 +28,12 @@ _RECONNECT_SECONDS = 0.25
 _CONFIG = """
 node = {{ name = "{name}", data_dir = "{name}" }}
 listen = {{ {endpoints}, http = "{http}" }}
-cluster = {{ name = "meter", replicas = 3, raft_groups = 8, copysets = true, initial_members = [{members}] }}
+cluster.name = "meter"
+cluster.existing = false
+cluster.replicas = 3
+cluster.raft_groups = 8
+cluster.copysets = true
+cluster.initial_members = [{members}]
 gossip.every_s = 0.5
 faults.enabled = true
 keyspaces.default.mode = "{mode}"
