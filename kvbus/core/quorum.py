@@ -153,6 +153,9 @@ def target_clauses(target: int | str, replicas: ReplicaSet, local_dc: str) -> tu
     ``target`` is a consistency level or a number. A number is capped at the replica count. If the key has no replica in
     ``local_dc``, a ``local_`` level applies to all replicas instead.
     """
+    if target == "quorum":
+        # Each direct get resolves the default, so it skips the search for the level.
+        return ((replicas.mask, majority(replicas.mask)),)
     if isinstance(target, int):
         return ((replicas.mask, min(target, len(replicas.nodes))),)
     has_local_replicas = bool(replicas.dc_masks.get(local_dc))
