@@ -607,13 +607,14 @@ class Group:
     def _yield_to(self, peer: NodeIndex, is_challenge: bool, now: float) -> None:
         """Withdraw in favour of ``peer``, which has received a pre-vote, because two candidates would split the vote.
 
-        If their requests have crossed, only one of them may withdraw, or neither wins.
+        If their requests have crossed, only one of them may withdraw, or neither wins. A pre-candidate never withdraws
+        for an avoided member, whose election is likely to fail.
         """
         if is_challenge:
             self._challenge_at = now + self._election_timeout / 2
             if peer < self.me:
                 self._votes = VoteTally(self._member_count)
-        if self.role is Role.PRE_CANDIDATE and peer < self.me:
+        if self.role is Role.PRE_CANDIDATE and peer < self.me and not self._is_outranked(peer):
             self._abandon_election()
 
     def _take_over_deposal(self, now: float, output: Output) -> None:

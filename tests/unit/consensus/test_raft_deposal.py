@@ -88,3 +88,13 @@ def test_first_election_after_a_start_does_not_wait_for_an_avoided_member(rank, 
         replica.wait(0.1)
     replica.hear(OTHER, VoteResponse(replica.group.log.term + 1, True, True))
     assert replica.group.role is role
+
+
+@pytest.mark.parametrize(("rank", "role"), [(0, Role.FOLLOWER), (1, Role.CANDIDATE)])
+def test_pre_candidate_does_not_withdraw_for_an_avoided_member(rank, role):
+    replica = Replica(log=(1,), me=2)
+    replica.ranks[0] = rank
+    replica.wait(10.0)
+    assert grants(replica, 0, CHALLENGE)
+    replica.hear(1, VoteResponse(replica.group.log.term + 1, True, True))
+    assert replica.group.role is role
