@@ -20,7 +20,7 @@ STOPPING = b"\x3b"
 
 
 class PeerOutages:
-    """Maintains the signals probation, crashed and stopping, and announces this node's own stop.
+    """Maintains the signals probation, crashed, recovered and stopping, and announces this node's own stop.
 
     Args:
         peer_supports: A function that returns whether a peer has announced a feature.
@@ -104,6 +104,7 @@ class PeerOutages:
                 if now < each.until and members >> peer & 1
             }
             links.on_probation = mask_of(list(links.failed_at))
+            links.recovered = mask_of([peer for peer in links.failed_at if self._failures[peer].has_recovered(now)])
             links.mark(Impairment.PROBATION, mask_of(capped(links.failed_at, members.bit_count())))
 
     def _count_crashes(self, now: float) -> None:

@@ -116,6 +116,8 @@ class PeerHealth:
         # All peers on probation, which impairs only some of them, and those whose latest outage was a crash.
         self.on_probation: NodeMask = 0
         self.crashed: NodeMask = 0
+        # The peers on probation that have worked for a while after a single outage.
+        self.recovered: NodeMask = 0
         # The time of the latest failure of each peer on probation.
         self.failed_at: dict[NodeIndex, float] = {}
         # The peers whose links have recently been saturated by data, even if those links are idle now.
@@ -361,8 +363,9 @@ class PeerHealth:
         """Return the reachable nodes whose links give no cause for doubt.
 
         A node avoids at most half of the members, but a fault of its own network puts all its peers on probation.
+        An earlier outage of one peer must not make another peer's fault look like such a fault of this node.
         """
-        return self.reachable() & ~(self.badly_linked() | self.on_probation & ~self.crashed)
+        return self.reachable() & ~((self.unreliable() | self.on_probation) & ~(self.crashed | self.recovered))
 
     def failed_last(self, nodes: Iterable[NodeIndex]) -> NodeIndex | None:
         """Return the one of ``nodes`` whose failure is the most recent, or None if none is on probation."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TypeVar
 
-from kvbus.core.health.signals import PROBATION_SECONDS
+from kvbus.core.health.signals import PROBATION_SECONDS, RECOVERED_SECONDS
 
 _MAX_FAILURES, _MAX_FACTOR = 4, 6
 """Each further failure doubles the probation, up to four minutes."""
@@ -54,6 +54,10 @@ class Probation:
         """Record a late response. It is no failure, but it prolongs a probation, because the fault may continue."""
         if now < self.until:
             self.until, self.failed_at = max(self.until, now + PROBATION_SECONDS), now
+
+    def has_recovered(self, now: float) -> bool:
+        """Return whether the member has had a single outage, and has worked for ``RECOVERED_SECONDS`` since."""
+        return self.failures == 1 and now >= self.until - PROBATION_SECONDS + RECOVERED_SECONDS
 
     def is_repeated(self, now: float) -> bool:
         """Return whether the member is on probation after so many outages that an operator should know."""

@@ -15,6 +15,8 @@ slow       ``UNANSWERED_PROBES`` or              ``SLOW_SECONDS``           ``SL
 probation  down, hung or slow without notice     ``PROBATION_SECONDS``      ``PROBATION``, for at       peer_outages
                                                                             most half of the members
 crashed    a restart follows such an outage      until the next outage      The link is not blamed.     peer_outages
+recovered  a single outage, and no delay for     the rest of the probation  The link can carry a        peer_outages
+           ``RECOVERED_SECONDS`` since                                      forwarded write.
 congested  data moves over the link, but is      ``CONGESTION_SECONDS``     Timeouts are extended by    the transport
            queued on the way                                                ``delays``.
 narrow     slow while congested                  ``NARROW_SECONDS``         Followers depose the peer,  hang_detector
@@ -40,6 +42,8 @@ SLOW_SECONDS = 3.0
 """A peer stays slow for this long, because a saturated link drains as soon as requests avoid it."""
 PROBATION_SECONDS = 40.0
 """The length of the first probation, which outlasts the pause between outages that are half a minute apart."""
+RECOVERED_SECONDS = 10.0
+"""A link that works for this long after a single outage does not flap, although its peer is still on probation."""
 CONGESTION_SECONDS = 1.0
 NARROW_SECONDS = 40.0
 """A link stays narrow for this long even if it is idle, because new data would fill it again."""

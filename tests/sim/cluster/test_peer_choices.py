@@ -204,6 +204,24 @@ def test_replica_leaves_a_forwarded_write_to_another_one_even_if_the_cap_hides_i
     assert not writes
 
 
+@pytest.mark.parametrize(("outages", "seconds", "declines"), [(1, 3, True), (1, 12, False), (2, 60, True)])
+def test_replica_doubts_its_links_only_after_a_recent_or_repeated_outage(outages, seconds, declines):
+    world = cluster(4, "ap")
+    name, *others = world.owners("default", KEY)
+    me, peers = world.processes[name].index, [world.processes[other].index for other in others]
+    ways = [way for peer in peers for way in ((me, peer), (peer, me))]
+    for pause in [3] * (outages - 1) + [seconds]:
+        world.network.cut(ways)
+        world.timeline.run(4)
+        world.network.mend(ways)
+        world.timeline.run(pause)
+    assert world.processes[name].node.links.on_probation.bit_count() == 2
+    forwards, writes = record_receivers(world, outsider(world), ap.FORWARD), record_receivers(world, name, ap.WRITE)
+    put_through_outsider(world)
+    assert me in flat(forwards)
+    assert (not writes) == declines
+
+
 @pytest.mark.parametrize(("lost_links", "declines"), [(1, False), (2, True)])
 def test_replica_leaves_a_forwarded_write_to_another_one_while_it_reaches_no_majority(lost_links, declines):
     world = cluster(4, "ap")
