@@ -66,6 +66,11 @@ from kvbus.ports.raft_log import RaftLog, ReservedVotes
 
 _LEADER_MESSAGES = (AppendEntries, Heartbeat)
 _RESPONSES = (AppendResponse, HeartbeatResponse)
+_FIRST_ELECTION_SECONDS, _MAX_DOUBLINGS = 1.0, 5
+"""The election timeout of a new group, which has no leader whose pauses a longer timeout would have to outlast.
+
+It doubles with each failed election, up to the configured timeout, because the links or the disks may be slow.
+"""
 _UNANIMOUS_ELECTIONS = 4
 """The number of election timeouts after a start during which a pre-vote needs all connected members."""
 _SHUNNED_ELECTIONS = 4
@@ -713,9 +718,10 @@ class Group:
 
     def _reset_election_timer(self, now: float) -> None:
         """Choose a randomized election timeout and restart the timer. The first member's timeout is the shortest."""
-        self._election_timeout = self._timing.election_seconds * (
-            1 + (self._member_position + self._random.random()) / self._member_count
-        )
+        seconds = self._timing.election_seconds
+        if self.leader is None and not self.log.last_index:
+            seconds = min(seconds, _FIRST_ELECTION_SECONDS * 2 ** min(self.log.term, _MAX_DOUBLINGS))
+        self._election_timeout = seconds * (1 + (self._member_position + self._random.random()) / self._member_count)
         self._election_at = now + self._election_timeout
 
     # ── leader ──

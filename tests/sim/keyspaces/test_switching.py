@@ -9,6 +9,7 @@ import pytest
 from kvbus.cli.serve.console.key_view import key_view
 from kvbus.cli.status.survey import Survey
 from kvbus.contrib.expiring_values import ExpiringValues
+from kvbus.core.health.signals import MAX_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace, key_range, space_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest, ClientError, NoQuorum, Unauthorized, Unsupported
@@ -57,6 +58,15 @@ def holders(world, generation):
 
 def assert_no_protocol_errors(world):
     assert not any(each.metrics.peer_protocol_errors_total for each in world.processes.values())
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 5])
+def test_first_switch_to_cp_succeeds_with_the_longest_failure_timeout(nodes):
+    timeouts_ms = {f"n{number + 1}": MAX_FAILURE_TIMEOUT_MS for number in range(nodes)}
+    world = settled_world(nodes, seed=1, partitions=4, failure_timeouts_ms=timeouts_ms, run_seconds=1)
+    world.client().put_many(VALUES, raise_on_error=True)
+    switch(world)
+    assert (served(world).mode, read(world)) == ("cp", VALUES)
 
 
 @pytest.mark.parametrize("nodes", [1, 5])

@@ -21,7 +21,14 @@ Sent = list[tuple[int, Message]]
 class Replica:
     """Node ``me`` of ``size``. A step returns the messages that may be sent now. Others wait for :meth:`commit`."""
 
-    def __init__(self, size: int = 3, disk: MemoryDisk | None = None, log: tuple[int, ...] = (), me: int = 0) -> None:
+    def __init__(
+        self,
+        size: int = 3,
+        disk: MemoryDisk | None = None,
+        log: tuple[int, ...] = (),
+        me: int = 0,
+        election_seconds: float = 1.0,
+    ) -> None:
         self.disk, self.now = disk or MemoryDisk(), 100.0
         self.engine = engine_plugin("memory")(self.disk, EngineSettings(), worker=NO_WORKER, clock=lambda: self.now)
         if disk is None:
@@ -38,7 +45,7 @@ class Replica:
             self.engine.raft_log,
             self.now,
             random=Random(0),
-            timing=Timing(),
+            timing=Timing(election_seconds=election_seconds),
             delays=self.delays,
             connected=lambda: (1 << size) - 1 if self.ranks else 0,
             rank=lambda member: self.ranks.get(member, 0),

@@ -155,6 +155,27 @@ def test_election_starts_only_after_a_pre_vote_majority() -> None:
     assert (replica.group.log.term, replica.group.log.vote) == (1, 1)
 
 
+@pytest.mark.parametrize(
+    ("log", "has_leader", "campaigns"), [((), False, True), ((1,), False, False), ((), True, False)]
+)
+def test_only_a_new_group_does_not_wait_for_a_raised_election_timeout(log, has_leader, campaigns) -> None:
+    replica = Replica(log=log, election_seconds=20.0)
+    if has_leader:
+        replica.hear(1, Heartbeat(1, 1, 0, 0, 0))
+    replica.commit()
+    assert bool(replica.wait(2.0)) == campaigns
+    assert replica.wait(38.0)
+
+
+@pytest.mark.parametrize(("term", "seconds"), [(1, 2), (3, 8), (5000, 20)])
+def test_election_timeout_of_a_new_group_doubles_with_each_term(term, seconds) -> None:
+    replica = Replica(election_seconds=20.0)
+    replica.hear(1, RequestVote(term, 0, 0))
+    replica.commit()
+    assert replica.wait(seconds - 0.1) == []
+    assert replica.wait(seconds)
+
+
 def test_follower_of_a_live_leader_denies_pre_votes_and_votes() -> None:
     """Thesis 4.2.3: "if a server receives a RequestVote request within the minimum election timeout …"."""
     replica = Replica()
