@@ -19,7 +19,7 @@ from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.links import Links
 from kvbus.core.quorum import ReplicaSet, Requirement
 from kvbus.core.request import DEADLINE_SHARE, DEFAULT_OPTIONS, RequestColumns
-from kvbus.core.types import BatchId, NodeIndex, NodeMask
+from kvbus.core.types import BatchId, Epoch, NodeIndex, NodeMask
 from kvbus.errors import ClientError, Corrupt, NoQuorum
 from kvbus_modes.ap.deadline_timer import TIMER_RESOLUTION_SECONDS, round_up_to
 
@@ -98,6 +98,14 @@ class Batch:
         if self.requirement.is_strict:
             return self.requirement.met_by(self.answered | self.awaited)
         return self.awaited & responsive != 0
+
+    def is_outdated(self, epoch: Epoch) -> bool:
+        """Return whether a replica has refused a read because of a move, and the topology has since changed.
+
+        Such a read starts again under the topology ``epoch``. It would otherwise need all other replicas, even a faulty
+        one.
+        """
+        return self.unreadable_reason == MOVING and self.replicas.epoch < epoch
 
     def check_invariants(self) -> None:
         """Assert that no node is counted twice, and that only the batch's replicas are counted."""

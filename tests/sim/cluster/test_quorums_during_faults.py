@@ -5,6 +5,11 @@ import pytest
 from kvbus.core.health.signals import PROBATION_SECONDS
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
+from kvbus_modes.ap.frames import READ, SCAN
+from kvbus_modes.ap.mode import PROBE_INTERVAL_SECONDS
+from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED
+from kvbus_modes.ap.repair.rebalancing import Rebalancer
+from tests.sim.disk_faults import ask
 from tests.sim.membership import KEYS
 from tests.sim.node_requests import order
 from tests.sim.rebalancing import VALUES, assert_readable, cluster, finish, replicas_of, roles, wait_for, write
@@ -64,6 +69,55 @@ def test_added_ap_replica_does_not_count_with_the_data_of_a_minority():
     world.kill(owners[2])
     world.timeline.run(5)
     assert not world.processes[added].node.modes["ap"].has_taken(0)
+
+
+def hold_frames(process, *kinds):
+    """Keep frames of ``kinds`` from a node, and return a function that delivers them and ends the fault."""
+    receive, held = process.receive_frames, []
+
+    def receive_others(peer, frames):
+        held.extend((peer, frame) for frame in frames if frame[0] in kinds)
+        receive(peer, [frame for frame in frames if frame[0] not in kinds])
+
+    def release():
+        assert held
+        process.receive_frames = receive
+        for peer, frame in held:
+            receive(peer, [frame])
+
+    process.receive_frames = receive_others
+    return release
+
+
+def test_takeover_that_a_topology_change_interrupts_continues_at_once():
+    world, owners, added = strict_cluster("ap")
+    world.change_members("admin.replicas", {"replicas": 4})
+    mode = world.processes[added].node.modes["ap"]
+    wait_for(world, lambda: mode.has_copied(0))
+    releases = [hold_frames(world.processes[name], CHANGED) for name in owners]
+    wait_for(world, lambda: not mode.has_taken(0))
+    order(world, "n1", "keyspace", name="other", mode="ap")
+    world.timeline.run(0.3)
+    for release in releases:
+        release()
+    world.timeline.run(0.1)
+    assert mode.has_taken(0)
+
+
+@pytest.mark.parametrize("fields", [{"op": "get", "key": min(VALUES)}, {"op": "scan", "prefix": min(VALUES)}])
+def test_read_that_waits_for_a_faulty_owner_uses_an_added_replica_after_its_takeover(fields, monkeypatch):
+    world, owners, _ = strict_cluster("ap")
+    with monkeypatch.context() as patch:
+        patch.setattr(Rebalancer, "_finish_takeover_if_drained", lambda self, partition: None)
+        order(world, "n1", "replicas", replicas=4)
+        wait_for(world, lambda: len(world.topology.owners[0]) == 4)
+        hold_frames(world.processes[owners[2]], READ, SCAN)
+        replies = ask(world, owners[0], 1.0, deadline_ms=20_000, **fields)
+        assert not replies
+    finish(world, 3)
+    # The reads in flight are checked with each probe. The second attempt may then need a hedged request.
+    world.timeline.run(PROBE_INTERVAL_SECONDS + 0.3)
+    assert [reply["ok"] for reply in replies] == [True]
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -5,7 +5,7 @@ A write is coordinated by a node that holds a replica of its key. Any node can c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from kvbus.core.capabilities import BUILT_IN
@@ -102,7 +102,12 @@ class Coordinator:
         )
         explainer = Explainer(context.me, topology, self.replies.guarantee)
         self.reads = ReadCoordinator(
-            local, env, topology=topology, explain=explainer.explain, on_touch_read=self._write_touched
+            local,
+            env,
+            topology=topology,
+            explain=explainer.explain,
+            on_touch_read=self._write_touched,
+            route_again=partial(self._route_again, True),
         )
         self.scans = ScanCoordinator(local, env, topology=topology, reply_bytes=context.limits.reply_bytes)
         self._awaits_time = context.awaits_time
@@ -221,19 +226,25 @@ class Coordinator:
             self._default_quorums[name] = quorum
         return located, quorum
 
+    def _route_again(
+        self, is_read: bool, columns: RequestColumns, keyspace: Keyspace, now: float, out: Effects
+    ) -> Iterator[tuple[Located, Requirement]]:
+        """Route operations in flight under the current topology. Fail those that cannot be served any longer."""
+        if keyspace.space in self._topology.dropped_spaces:
+            self.replies.fail(columns, keyspace_dropped(keyspace.name), out)
+            return
+        for part in self._locators[columns.keyspace].locate(columns):
+            if (routed := self._route(part, keyspace, is_read, now, out)) is not None:
+                yield routed
+
     def _write_touched(self, batch: ReadBatch, records: Records, now: float, wall_ms: int, out: Effects) -> None:
         """Start the write phase of touches (TTL updates) whose read phase is complete.
 
         The replicas are looked up again, because they may have changed during the read.
         """
         columns, touched = touch_records(batch, records, self.replies, now, wall_ms, out)
-        if touched and batch.keyspace.space in self._topology.dropped_spaces:
-            self.replies.fail(columns, keyspace_dropped(batch.keyspace.name), out)
-        elif touched:
-            for part in self._locators[columns.keyspace].locate(columns):
-                if (routed := self._route(part, batch.keyspace, False, now, out)) is None:
-                    continue
-                located, quorum = routed
+        if touched:
+            for located, quorum in self._route_again(False, columns, batch.keyspace, now, out):
                 versions = touched_versions(located, touched, wall_ms)
                 self.writes.start_touched(versions, batch.keyspace, quorum, batch.started, now, out)
 

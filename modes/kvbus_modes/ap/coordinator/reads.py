@@ -21,6 +21,7 @@ from kvbus.core.columns import pack_column, pack_full_column
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Located
 from kvbus.core.quorum import Requirement
+from kvbus.core.request import RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.topology.features import DIGEST_READS
@@ -165,13 +166,22 @@ OnTouchRead = Callable[[ReadBatch, Records, float, int, Effects], None]
 
 It receives the batch, the merged records, the monotonic time and the wall-clock time.
 """
+RouteAgain = Callable[[RequestColumns, Keyspace, float, Effects], Iterator[tuple[Located, Requirement]]]
+"""The callback that yields the current replicas and the quorum of reads, and fails those that cannot be served."""
 
 
 class ReadCoordinator:
     """All read batches that this node coordinates."""
 
     def __init__(
-        self, local: LocalData, env: BatchEnv, *, topology: Topology, explain: Explain, on_touch_read: OnTouchRead
+        self,
+        local: LocalData,
+        env: BatchEnv,
+        *,
+        topology: Topology,
+        explain: Explain,
+        on_touch_read: OnTouchRead,
+        route_again: RouteAgain,
     ) -> None:
         self._topology = topology
         self._replica = local.replica
@@ -184,6 +194,7 @@ class ReadCoordinator:
         self._ownership = local.ownership
         self._explain = explain
         self._on_touch_read = on_touch_read
+        self._route_again = route_again
         self._new_batch_id = env.new_batch_id
         self._me = env.links.me
         self.in_flight: Final[dict[BatchId, ReadBatch]] = {}
@@ -387,6 +398,9 @@ class ReadCoordinator:
             if batch.is_met():
                 if batch.unsynced is None or not batch.lacks_local_versions():
                     self._complete(batch, now, wall_ms, out)
+            elif not batch.unqueried and batch.is_outdated(self._topology.epoch):
+                batch.replied = True
+                self._read_again(batch, now, out)
             elif not batch.may_be_met(self._links.readable(now)):
                 if batch.unqueried:
                     self._query_next(batch, now, wall_ms, out)
@@ -508,6 +522,13 @@ class ReadCoordinator:
             self._retry(batch, sorted(set(range(len(batch.keys))).difference(unreadable)))
             batch.replied = True
             batch.columns, batch.keys, batch.unqueried = batch.columns.select(range(0)), [], []
+
+    def _read_again(self, batch: ReadBatch, now: float, out: Effects) -> None:
+        for located, requirement in self._route_again(batch.columns, batch.keyspace, now, out):
+            self.queue.append(
+                ReadBatch(self._new_batch_id(), located, requirement, batch.started, keyspace=batch.keyspace)
+            )
+        out.wake(now)
 
     def _retry(self, batch: ReadBatch, chosen: Sequence[int]) -> None:
         part = Located(batch.replicas, batch.columns, batch.keys).select(chosen)

@@ -345,20 +345,18 @@ class ScanCoordinator:
             if batch.is_met():
                 self._finish_run(batch, now, wall_ms, out)
                 return
+            if not batch.unqueried and batch.is_outdated(self._topology.epoch):
+                batch.release(self._links)
+                batch.unreadable_reason = ""
+                self._enqueue(batch)
+                out.wake(now)
+                return
             if batch.may_be_met(self._links.readable(now)):
                 if batch.unqueried:
                     self._deadline_timer.wake_by(batch.hedge_at)
                 return
             if batch.unqueried:
                 self._query_next(batch, now, wall_ms, out)
-            elif batch.unreadable_reason == MOVING and batch.replicas.epoch < self._topology.epoch:
-                # The topology has changed. Every owner may have rejected the run because one of the run's partitions
-                # has moved away from that owner. Retry the run under the new topology.
-                batch.release(self._links)
-                batch.unreadable_reason = ""
-                self._enqueue(batch)
-                out.wake(now)
-                return
             elif not batch.responses or batch.requirement.is_strict:
                 timeout = RequestTimeout("too few replicas answered", details={"cause": "replicas"})
                 self._fail(batch, batch.too_few_replicas_error() if batch.unreadable_reason else timeout, out)

@@ -193,7 +193,23 @@ class Rebalancer:
             raise
 
     def _take_over(self, peer: NodeIndex) -> Work:
-        for partition in list(self._ownership.pending_takeovers):
+        """Drain ``peer``, and start again at once if the topology has changed meanwhile.
+
+        The peer refuses a request of another epoch. The next round may be a second away, and the partition has one
+        replica fewer until then.
+        """
+        while True:
+            epoch = self._topology.epoch
+            try:
+                yield from self._drain(peer)
+            except PeerCannotServe:
+                if epoch == self._topology.epoch:
+                    raise
+            if epoch == self._topology.epoch:
+                return b""
+
+    def _drain(self, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
+        for partition in list(self._progress):
             if partition not in self._ownership.pending_takeovers or peer not in self._sources(partition):
                 continue
             progress = self._progress[partition]
@@ -209,7 +225,6 @@ class Rebalancer:
                 if is_complete and not progress.was_locally_corrupt:
                     progress.complete_peers |= 1 << peer
                 self._finish_takeover_if_drained(partition)
-        return b""
 
     def _has_enough(self, partition: int, progress: _Progress) -> bool:
         """Return whether the takeover needs no further peer, because it has the source's data or a majority's."""
