@@ -491,9 +491,7 @@ def _with_default_quorums(
     keyspace: Keyspace, fields: Mapping[str, object], capabilities: Capabilities, document: Document
 ) -> Keyspace:
     """Return a new keyspace with the quorums that apply if the request's ``fields`` omit them."""
-    if not capabilities.uses_quorums:
-        return keyspace
-    if None in (fields.get("r"), fields.get("w")) and document_needs_quorums(document):
+    if capabilities.uses_quorums and None in (fields.get("r"), fields.get("w")) and document_needs_quorums(document):
         raise BadRequest(f"{NO_DEFAULT_QUORUMS}; pass {QUORUM_OPTIONS}")
     return replace(keyspace, r=DEFAULT_QUORUM, w=DEFAULT_QUORUM)
 
