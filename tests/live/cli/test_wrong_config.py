@@ -58,6 +58,7 @@ def run_until_ready(path: Path) -> None:
 def data(tmp_path: Path) -> Path:
     folder = tmp_path / "data"
     folder.mkdir()
+    (folder / "NEW_CLUSTER").touch()
     return folder
 
 
@@ -66,6 +67,7 @@ def used_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the used data directory of the stopped node n1 of a cluster named "one"."""
     folder = tmp_path_factory.mktemp("used") / "data"
     folder.mkdir()
+    (folder / "NEW_CLUSTER").touch()
     run_until_ready(config(folder.parent))
     return folder
 

@@ -30,7 +30,7 @@ from tests.live.threads import in_threads
 
 pytestmark = pytest.mark.timeout(300)
 
-LATEST_RELEASE = "7a5964f4"
+LATEST_RELEASE = "7fd54223"
 WITHOUT_AUTOMATIC_JOINS = "2453fcea"
 WITHOUT_ADOPTION = "4c37147a"
 WITHOUT_POSITIONS = "90804ebf"
