@@ -57,7 +57,8 @@ class Report(NamedTuple):
             "groups": groups,
         }
         if (directory := self.directory) is not None:
-            fields["directory"] = [*directory[:-1], [[group, *each] for group, each in directory.groups.items()]]
+            fields["directory"] = [*directory[:4], [[group, *each] for group, each in directory.groups.items()]]
+            fields["lost_log"] = directory.has_lost_log
         return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full, "unreachable": self.unreachable}).encode()
 
 
@@ -74,13 +75,14 @@ def decode_report(frame: bytes) -> tuple[int, Report]:
     """
     fields = json.loads(frame[1:])
     groups = {int(group_number): ReplicaState(*map(int, state)) for group_number, *state in fields["groups"]}
+    directory = _directory_report(*fields["directory"]) if "directory" in fields else None
     return int(fields["id"]), Report(
         int(fields["epoch"]),
         bool(fields["rebuilding"]),
         groups,
         bool(fields.get("full")),
         int(fields.get("unreachable", 0)),
-        _directory_report(*fields["directory"]) if "directory" in fields else None,
+        directory and directory._replace(has_lost_log=bool(fields.get("lost_log"))),
     )
 
 

@@ -40,6 +40,7 @@ class Directory(NamedTuple):
         had_met_founders: The directory had met all founding members when the process started.
         has_gone_back: Returns whether the directory is known to lack writes that it once had.
         has_replacements: Returns whether the directory of any member has ever been replaced.
+        has_lost_log: The storage engine found Raft records missing when the process started.
     """
 
     voter: str
@@ -48,6 +49,7 @@ class Directory(NamedTuple):
     had_met_founders: bool
     has_gone_back: Callable[[], bool]
     has_replacements: Callable[[], bool]
+    has_lost_log: bool
 
 
 class LossMonitor:
@@ -88,9 +90,8 @@ class LossMonitor:
             if isinstance(mode, ReportsRemains)
             for group, remains in mode.remains().items()
         }
-        return DirectoryReport(
-            self._directory_id(), self._has_lost(), self._is_emptied(), self._is_unconfirmed(), groups
-        )
+        flags = self._has_lost(), self._is_emptied(), self._is_unconfirmed()
+        return DirectoryReport(self._directory_id(), *flags, groups, self._directory.has_lost_log)
 
     def record_report(self, peer: NodeIndex, epoch: int, report: DirectoryReport) -> None:
         """Record a report that a peer has made under the topology ``epoch``."""

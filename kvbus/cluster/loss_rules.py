@@ -52,6 +52,7 @@ class DirectoryReport(NamedTuple):
         is_emptied: The directory has lost its data, and began without any.
         is_unconfirmed: The directory may be new, and a member that it has not met could know of an earlier one.
         groups: The member's replica of each Raft group that no owner leads.
+        has_lost_log: The storage engine has found Raft records missing, which the peers may be unable to notice.
     """
 
     directory_id: str
@@ -59,6 +60,7 @@ class DirectoryReport(NamedTuple):
     is_emptied: bool
     is_unconfirmed: bool
     groups: Mapping[int, Remains]
+    has_lost_log: bool = False
 
 
 Reports = Mapping[NodeIndex, DirectoryReport]
@@ -185,9 +187,8 @@ class GroupEvidence:
         unlisted = [node for node, each in self._lost_directories().items() if each not in consent.directory_ids]
         if consent.is_adoption:
             return None if unlisted else consent
-        # A consent also covers the recorded loss that precedes it, and the empty replicas that replace force-removed
-        # ones. A replica with data has lost the end of its log since.
-        has_later_loss = not lost_in and any(self.reports[node].groups[self.group].has_data for node in unlisted)
+        # A consent also covers the recorded loss that precedes it, and the replicas that replace force-removed ones.
+        has_later_loss = not lost_in and any(self.reports[node].has_lost_log for node in unlisted)
         return None if has_later_loss else consent
 
 

@@ -464,6 +464,7 @@ def assemble(
         had_met_founders=identity.has_met_founders,
         has_gone_back=lambda: rollbacks.loss != "",
         has_replacements=lambda: bool(handshake.former_ids),
+        has_lost_log=engine.raft_log.lost_votes,
     )
     is_supported = partial(feature_gate.none_lacks, DATA_LOSS, ignored=config.name)
     loss_monitor = LossMonitor(context, registry.modes, registry.capabilities, readiness, directory, is_supported)

@@ -88,6 +88,8 @@ def run_case(kind, fates, command, ending):
     _run_command(cluster, command, fate_of)
     if all(name in cluster.up() for name in cluster.world.members()):
         cluster.check_report()
+    if cluster.has_given_up and not cluster.unready():
+        assert not cluster.report.refused, "a group waits although the operator has consented"
     cluster.check_retention(good)
     fate_of = {name: fate for name, fate in fate_of.items() if name in cluster.world.members()}
     if ending == ACCEPT:
@@ -156,12 +158,21 @@ def _return_volumes(cluster, fate_of, volumes):
             cluster.mount(name, volumes[name])
             cluster.settle()
     cluster.settle()
-    # A node whose Raft group has continued without some of its writes keeps them aside. The manual then rebuilds it.
+    _rebuild_diverged(cluster)
+    if cluster.has_given_up and cluster.report.refused:
+        # The outdated volumes have displaced a majority of a group that had continued.
+        assert not cluster.admin("accept_loss")
+        cluster.settle()
+        _rebuild_diverged(cluster)
+    assert cluster.has_given_up or not cluster.absent_keys(), "the volumes have not brought all writes back"
+
+
+def _rebuild_diverged(cluster):
+    """A node whose Raft group has continued without some of its writes keeps them aside. The manual rebuilds it."""
     if diverged := [name for name in cluster.up() if cluster.node(name).links.is_diverged]:
         assert cluster.has_given_up, "a group has continued without consent"
         cluster.start_empty(*diverged)
         cluster.settle()
-    assert cluster.has_given_up or not cluster.absent_keys(), "the volumes have not brought all writes back"
 
 
 def _accept(cluster, fate_of):

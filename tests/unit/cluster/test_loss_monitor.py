@@ -55,7 +55,7 @@ class Node:
             unmet_members=lambda: self.unmet,
         )
         has_replacements = is_emptied or restore == "copy"
-        directory = Directory("d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements)
+        directory = Directory("d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements, False)
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
         self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory, lambda: self.is_supported)
 

@@ -221,11 +221,19 @@ def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_li
     assert replace(group, reports=intact_directories).decide(EPOCH, (), has_keyspaces=True).outcome is expected
 
 
-@pytest.mark.parametrize(("losses", "expected"), [(NO_LOSSES, LOST), (recorded(LOST, ["v0", "v1"]), ACCEPTED)])
-def test_consent_covers_an_unlisted_replica_with_data_only_if_its_loss_was_on_record(losses, expected):
-    group = evidence([ROLLED_BACK, EMPTIED, INTACT], replace(losses, consents=consent()))
-    intact_directories = {node: report._replace(has_lost=False) for node, report in group.reports.items()}
-    assert replace(group, reports=intact_directories).decide(EPOCH, (), has_keyspaces=True).outcome is expected
+@pytest.mark.parametrize(
+    ("has_lost_log", "losses", "listed", "expected"),
+    [
+        (False, NO_LOSSES, (), ACCEPTED),
+        (True, NO_LOSSES, (), LOST),
+        (True, NO_LOSSES, ("v0", "v1"), ACCEPTED),
+        (True, recorded(LOST, ["v0", "v1"]), (), ACCEPTED),
+    ],
+)
+def test_consent_covers_a_lost_log_only_if_it_is_listed_or_was_on_record(has_lost_log, losses, listed, expected):
+    group = evidence([ROLLED_BACK, ROLLED_BACK, INTACT], replace(losses, consents=consent(*listed)))
+    reports = {node: each._replace(has_lost=False, has_lost_log=has_lost_log) for node, each in group.reports.items()}
+    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is expected
 
 
 @pytest.mark.parametrize(
@@ -486,7 +494,7 @@ def test_losses_and_reports_survive_their_encodings():
     losses = replace(lost_partition("a", "b"), groups=recorded(LOST, "ab").groups, consents=consent("a", partition=70))
     assert decode_document(document(losses).encode()).losses == losses
     assert b"losses" not in document().encode()
-    report = Report(EPOCH, False, {}, directory=DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}))
+    report = Report(EPOCH, False, {}, directory=DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}, True))
     assert decode_report(report.encode(9)) == (9, report)
 
 
