@@ -5,6 +5,7 @@ from random import Random
 
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology.replication_factor import document_needs_quorums
 from kvbus.errors import ClientError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
@@ -99,9 +100,11 @@ class OperatedCluster:
     def begin_switch(self, keyspace):
         """Begin to switch a keyspace's mode. Return the driver, and a list that receives the error or None."""
         current, results = self.world.keyspace(keyspace), []
+        needs_quorums = current.mode == "cp" and document_needs_quorums(self.world.topology.state)
+        quorums = {"r": "quorum", "w": "quorum"} if needs_quorums else {}
         options = SwitchOptions(
             run_id=f"run{self.world.timeline.now}", keyspace=keyspace, generation=current.generation,
-            mode=OTHER[current.mode],
+            mode=OTHER[current.mode], settings=quorums,
         )  # fmt: skip
         driver = InterruptibleDriver(self.world, Random(1))
         driver.run(ModeSwitch(options, lambda *progress: None).run(), results.append)

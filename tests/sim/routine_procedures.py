@@ -90,7 +90,7 @@ class Routine(OperatedCluster):
             self.do_scale_up()
 
     def _replace_disk(self, name):
-        founders = {member.name for member in self.world.topology.state.founders} & {*self.world.members()} - {name}
+        founders = {member.name for member in self.world.topology.state.founders} & {*self.up()} - {name}
         self._rng.choice([self.stop, self.world.kill])(name)
         self._pause()
         if name not in self.witnesses and (not founders or self._rng.random() < 0.3):

@@ -92,7 +92,7 @@ def assert_holds(nodes: LocalCluster, acknowledged: dict[bytes, bytes]) -> None:
         pytest.param("sync_file_range", "log-00000001", 5, "ENOSPC", id="log, no place", marks=pytest.mark.slow),
         pytest.param("fdatasync", "table-00000001", 1, "EIO", id="table"),
         pytest.param("fdatasync", "manifest-00000001", 2, "EIO", id="manifest"),
-        pytest.param("fsync", "", 7, "EIO", id="folder"),
+        pytest.param("fsync", "", 8, "EIO", id="folder"),
     ],
 )
 def test_failed_fsync_stops_the_node_and_loses_no_acknowledged_write(
