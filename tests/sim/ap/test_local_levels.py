@@ -1,5 +1,7 @@
 """A ``local_`` level is counted in the data centre that has received the request, also if a write is forwarded."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvbus.config.data_centres import Sites
@@ -62,6 +64,16 @@ def test_write_is_degraded_or_refused_if_no_local_replica_responds(fault, is_typ
         client.put(KEY, b"strict", cl="local_quorum")
     assert client.put(KEY, b"best-effort").degraded
     assert not client.put(KEY, b"anywhere", w=2).degraded
+
+
+def test_best_effort_write_is_degraded_if_the_only_local_replica_is_full():
+    sites = replace(Sites.of({"east": 2, "west": 2}), replicas={"east": 1, "west": 2})
+    world = settled_world(4, sites=sites, keyspaces={"default": Keyspace(name="default", **LOCAL)}, run_seconds=5.0)
+    local, receiver = sorted(("n1", "n2"), key=lambda name: name not in world.owners("default", KEY))
+    disk = world.processes[local].disk
+    disk.size_bytes = disk.used_bytes() + 10
+    world.timeline.run(10)
+    assert world.client(receiver).put(KEY, b"value").degraded
 
 
 def test_data_centre_without_replicas_counts_all_replicas_for_writes_as_for_reads():

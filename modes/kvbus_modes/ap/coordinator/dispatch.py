@@ -287,8 +287,9 @@ class Coordinator:
             columns = columns.select(from_clients)
         replicas = located.replicas
         if (counted := quorum.counted) & replicas.owners != replicas.owners:
-            # The level is local. It has a remote coordinator only if it is best-effort and no local replica responds.
-            if counted & replicas.mask & self._links.responsive(now):
+            # The level is local. A best-effort write keeps its remote replicas if no local one responds, or as
+            # substitutes for a single local one, whose disk may be full.
+            if counted & replicas.mask & self._links.responsive(now) and (quorum.is_strict or counted.bit_count() > 1):
                 replicas = replicas.among(counted)
             elif quorum.is_strict:
                 self.replies.fail(columns, _no_local_replica(quorum), out)
