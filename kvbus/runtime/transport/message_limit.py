@@ -88,8 +88,11 @@ class MessageLimit:
         self._lowest_bytes = min(self._lowest_bytes, resident_bytes)
         if resident_bytes > self._lowest_bytes + _GROWTH_BYTES:
             self._lowest_bytes = resident_bytes
-            for socket, silent, marks in self._sockets:
-                self._check(socket, silent, marks, now)
+            ports = [bound_port(socket) for socket, _, _ in self._sockets]
+            for port, (socket, silent, marks) in zip(ports, self._sockets, strict=True):
+                # A connection is known only by its port, so it would seem silent to a listener on another address.
+                if ports.count(port) == 1:
+                    self._check(socket, silent, marks, now)
 
     def close(self) -> None:
         """Close :attr:`descriptor`."""

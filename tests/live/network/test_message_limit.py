@@ -14,6 +14,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
 from kvbus.runtime.transport import message_limit
 from kvbus.runtime.transport.kernel_connections import received_bytes_by_descriptor
+from kvbus.runtime.transport.zmq_transport import Addresses
 from tests.live.polling import wait_for
 from tests.live.transports import loopback_topology, open_transport
 
@@ -45,12 +46,15 @@ def connect(address, kind):
 class Node:
     """A transport whose memory seems to grow all the time, so that each poll checks the connections."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, *, shares_port=False):
         monkeypatch.setattr(message_limit, "resident_meter", lambda: count(0, 32 * MIB).__next__)
         monkeypatch.setattr("kvbus.runtime.transport.back_pressure.MAX_UNREAD_BYTES", 1000 * MIB)
         monkeypatch.setattr("kvbus.runtime.transport.sockets.SocketSettings.for_failure_timeout", without_heartbeats)
         topology = loopback_topology(["n1"])
-        self.member, self.transport = topology.members[0], open_transport(topology, 0, Metrics())
+        self.member = member = topology.members[0]
+        peer = member.client.replace("127.0.0.1", "127.0.0.2") if shares_port else member.peer
+        listen = Addresses(client=member.client, peer=peer, gossip=member.gossip)
+        self.transport = open_transport(topology, 0, Metrics(), listen=listen)
 
     def connect(self, port):
         return connect(getattr(self.member, port), b"SUB" if port == "gossip" else b"DEALER")
@@ -114,6 +118,15 @@ def test_messages_that_wait_for_the_node_do_not_add_up(node, port):
         for _ in range(TOTAL_MIB):
             connection.sendall(frame(0, MIB))
             node.transport.poll(0.0)
+        assert is_open(connection)
+
+
+def test_messages_do_not_add_up_for_another_listener_with_the_same_port_number(monkeypatch):
+    node = Node(monkeypatch, shares_port=True)
+    with closing(node.transport), node.connect("client") as connection:
+        for _ in range(TOTAL_MIB):
+            connection.sendall(frame(0, MIB))
+            node.receive()
         assert is_open(connection)
 
 
