@@ -87,6 +87,9 @@ def _target(section: KeyspaceSection, existing: Settings | None, keeps_omitted: 
     if keeps_omitted:
         return {"mode": existing["mode"], **given}
     defaults = {key: getattr(_DEFAULTS, key) for key in KeyspaceSection.model_fields}
+    if _replicas(existing) > _DEFAULTS.n:
+        # Among so many replicas, the quorums are a deliberate choice that an omission must not weaken.
+        del defaults["r"], defaults["w"]
     if section.typed:
         del defaults["conflicts"]
     return defaults | given
@@ -134,12 +137,16 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
 
 def _differs(existing: Settings, key: str, value: object) -> bool:
     if key in _QUORUMS:
-        return not is_same_quorum(value, _value(existing, key), int(str(existing["n"])))
+        return not is_same_quorum(value, _value(existing, key), _replicas(existing))
     return value != _value(existing, key)
 
 
 def _value(existing: Settings, key: str) -> object:
     return existing.get(key, getattr(_DEFAULTS, key))
+
+
+def _replicas(existing: Settings) -> int:
+    return int(str(existing["n"]))
 
 
 def setting_text(key: str, value: object) -> str:

@@ -98,9 +98,8 @@ def test_a_misspelt_name_is_refused(tmp_path, text, problem):
         read_keyspaces(path)
 
 
-def test_omitted_quorums_overlap_among_five_replicas():
-    (step,) = plan({"a": {}}, {"a": AP | {"n": 5}})
-    assert step.settings == {"r": "quorum", "w": "quorum"}
+def test_omitted_quorums_stay_among_five_replicas():
+    assert plan({"a": {}}, {"a": AP | {"n": 5, "w": "all"}}) == []
 
 
 @pytest.mark.parametrize(("current", "keeps_omitted"), [({}, True), ({"a": CP}, True), ({"a": AP}, False)])
