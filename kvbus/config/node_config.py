@@ -108,7 +108,8 @@ class NodeConfig:
                 'list members to contact: [cluster] join = ["tcp://HOST:PORT"]'
             )
         if name := find_without_quorums(document, self.default_quorum_keyspaces):
-            raise ConfigError(f"[keyspaces.{name}]: {NO_DEFAULT_QUORUMS}; {WRITE_QUORUMS}")
+            remedy = f"{WRITE_QUORUMS}, and start {self.name} again, because it is a member"
+            raise ConfigError(f"[keyspaces.{name}]: {NO_DEFAULT_QUORUMS}; {remedy}")
         return replace(
             self,
             members=tuple(document.entries[node].member for node in document.current_members()),

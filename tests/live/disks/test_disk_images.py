@@ -160,6 +160,8 @@ def test_cluster_starts_from_images_that_were_taken_seconds_apart(machines):
         machines.launch(name)
     wait_for(lambda: '"rolled_back"' in nodes.log("n1"), lambda: nodes.log("n1")[-3000:], seconds=30)
     machines.wait_until_ready()
+    # Two of the images lack writes that the third has seen, and the nodes were not adopted.
+    assert run_kvbus("accept-loss", "--yes", "--dir", str(nodes.folder)).returncode == 0
     assert_kept(nodes, [each for each in acknowledged if each[0] < oldest_at])
 
 
