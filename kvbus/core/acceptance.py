@@ -9,6 +9,10 @@ from kvbus.errors import ClientError, ShuttingDown, UnknownKeyspace
 
 _CLAIM_SECONDS = 10.0
 """How long another cluster's claim on this node holds. Its members repeat their hellos every 2 s."""
+_UNACCEPTED = "no other member has accepted this node: "
+OUTDATED_COPY = (
+    "its data directory is a copy that may be outdated; start another member, even with an empty data directory"
+)
 
 
 class Acceptance:
@@ -46,7 +50,7 @@ class Acceptance:
         never be replicated.
         """
         if not (self._accepted_by or self._has_left or self.is_diverged):
-            self.rejected_reason = f"no other member has accepted this node: {reason}"
+            self.rejected_reason = _UNACCEPTED + reason
             self.is_refused, self.claimed_until = not is_presumed, inf
 
     def record_claim(self, reason: str, now: float) -> None:
@@ -84,6 +88,11 @@ class Acceptance:
         """
         self.is_removal_confirmed |= is_confirmed
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
+
+    @property
+    def allows_backups(self) -> bool:
+        """Whether the node serves backups, which alone can save the data of a diverged node or of a lone copy."""
+        return self.is_diverged or self.rejected_reason in ("", _UNACCEPTED + OUTDATED_COPY)
 
     def missing_keyspace_error(self, message: str) -> ClientError:
         """Return the error for a request that names a keyspace which this node lacks.

@@ -373,19 +373,17 @@ class AdminRequests:
     def _backup(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
         if reason := self._admission.unsupported.get(request.call.op):
             raise Unsupported(reason)
-        self._require_current_modes(tick)
+        self._require_current_modes(tick, is_accepted=self._node.links.allows_backups)
         self._backups.handle(request, tick, out)
 
     def _switch(self, request: NodeRequest, tick: Tick, out: Effects) -> Reply | None:
-        self._require_current_modes(tick)
+        self._require_current_modes(tick, is_accepted=not self._node.links.rejected_reason)
         if tick.append_failed:
             raise ReadOnly("the node's disk has just become full; free disk space")
         return self._switches.handle(request, tick, out)
 
-    def _require_current_modes(self, tick: Tick) -> None:
-        links = self._node.links
-        # A backup is the only way to save the data of a node that has diverged.
-        if tick.is_stopping or self._admission.is_closed or (links.rejected_reason and not links.is_diverged):
+    def _require_current_modes(self, tick: Tick, *, is_accepted: bool) -> None:
+        if tick.is_stopping or self._admission.is_closed or not is_accepted:
             raise ShuttingDown("the node is stopping, or is not an accepted member; try another node")
         if self._admission.is_starting or tick.topology_changed or tick.is_rebuilding:
             # The modes have not processed this tick yet, so their view of the replicas is out of date.

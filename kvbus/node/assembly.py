@@ -21,6 +21,7 @@ from kvbus.cluster.readiness import Readiness
 from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.config.loader import NodeConfig
 from kvbus.config.overrides import ignored_modes
+from kvbus.core.acceptance import OUTDATED_COPY
 from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue
 from kvbus.core.health.peer_outages import STOPPING
@@ -174,11 +175,7 @@ def _context(
         links.record_rejection("its data directory is new", is_presumed=True)
     elif identity.copy_of and has_peers:
         # Since the copy was made, a keyspace may have been switched, and a partition may have moved.
-        links.record_rejection(
-            "its data directory is a copy that may be outdated; start another member, even with an empty data "
-            "directory",
-            is_presumed=True,
-        )
+        links.record_rejection(OUTDATED_COPY, is_presumed=True)
     return ModeContext(
         me=me,
         topology=topology,

@@ -1,11 +1,15 @@
 """A data directory is restored from a time when its node had other replicas than it has now."""
 
 from copy import deepcopy
+from random import Random
 
 import pytest
 
+from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
+from tests.sim.backups import perform
 from tests.sim.operated_cluster import OperatedCluster
 from tests.sim.rebalancing import (
     VALUES,
@@ -84,6 +88,8 @@ def test_copy_from_before_a_switch_serves_no_request_until_a_peer_accepts_it():
     operated = OperatedCluster(3, {"default": "ap"})
     world = operated.world
     operated.await_ready()
+    operated.write()
+    operated.run(1)
     copy = world.take_image("n1")
     copy.stamped = "restored"
     assert operated.switch("default") is None
@@ -93,6 +99,9 @@ def test_copy_from_before_a_switch_serves_no_request_until_a_peer_accepts_it():
     operated.run(5)
     with world.client("n1") as client, pytest.raises(ShuttingDown, match="copy that may be outdated"):
         client.put(b"lost", b"value")
+    salvage = Backup(BackupOptions(run_id=b"1", allows_stale=True), lambda done, total: None)
+    manifest = salvage.manifest(perform(world, salvage.run(), SimulatedDriver(world, Random(1))), "kv", 0)
+    assert manifest.keyspaces["default"].keys == len(operated.written["default"]) > 0
     world.start("n2")
     world.start("n3")
     operated.await_ready()
