@@ -242,7 +242,7 @@ class LossMonitor:
         raised: list[Keyspace] = []
         for evidence in self._complete_evidence(reports):
             if loss := evidence.decide(document.epoch + 1, witnesses, has_keyspaces=bool(raft_keyspaces)):
-                is_new = not self._is_lost(evidence.group)
+                is_new = not self._is_lost(evidence.group) or (loss.outcome is Outcome.LOST and not loss.has_replica)
                 groups, epoch = {**losses.groups, evidence.group: loss}, loss.epoch if is_new else losses.epoch
                 losses = replace(losses, groups=groups, epoch=epoch)
                 if loss.outcome is not Outcome.LOST and not evidence.is_restored():

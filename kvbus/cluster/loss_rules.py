@@ -114,9 +114,12 @@ class GroupEvidence:
         if outcome is Outcome.LOST and not self._has_original_data():
             kept = (0, 0)
         if previous is not None and outcome is previous.outcome is Outcome.LOST:
-            # The loss itself is unchanged, but the operator must know whether a replica is left.
+            # The operator must know whether a replica is left. Only the loss of the last one is a further loss.
             updated = previous._replace(position=kept)
-            return None if updated.has_replica == previous.has_replica else updated
+            if updated.has_replica == previous.has_replica:
+                return None
+            if updated.has_replica:
+                return updated
         # A decision that no remaining entry follows is replaced by this one.
         earlier = tuple(each for each in _continuations(previous) if outcome is Outcome.LOST or each[0] <= kept[0])
         term = max(0 if previous is None else previous.term, *(each.term for each in self._replicas))
@@ -143,7 +146,24 @@ class GroupEvidence:
             return Outcome.LOST
         if is_decided or self.keeps_committed_entries():
             return None
+        if previous is not None and self._keeps_returned_entries(previous) and self._consent() is None:
+            return Outcome.RETURNED
         return Outcome.INCOMPLETE if self._has_original_data() else Outcome.LOST
+
+    def _keeps_returned_entries(self, loss: GroupLoss) -> bool:
+        """Return whether a group that has returned still has every committed entry, although it is not rebuilt yet.
+
+        A returned volume counts as lost until it is rebuilt, so the next volume's return would look like a new loss.
+        A majority that is unchanged since the decision has every later entry, and one of them must have the earlier.
+        """
+        replicas = [(report, report.groups[self.group], node) for node, report in self.reports.items()]
+        unchanged = [
+            each
+            for report, each, node in replicas
+            if not each.has_lost or loss.directories.get(node) == report.directory_id
+        ]
+        has_earlier_entries = any(each.has_data and each.position >= loss.position for each in unchanged)
+        return loss.outcome is Outcome.RETURNED and 2 * len(unchanged) > self.size and has_earlier_entries
 
     def _has_original_data(self) -> bool:
         """Return whether an owner has data, other than that of a group which emptied owners may have founded again."""

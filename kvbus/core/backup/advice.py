@@ -5,8 +5,8 @@ SALVAGE_ADVICE = (
     "(see docs/operations/disaster-recovery.md)"
 )
 LOSS_ADVICE = (
-    "restart these nodes one at a time with their original volumes mounted; only if the volumes are permanently lost, "
-    "run kvbus accept-loss (see docs/operations/recovery.md)"
+    "restart these nodes one at a time with their original volumes mounted, and wait until each is ready; only if the "
+    "volumes are permanently lost, run kvbus accept-loss (see docs/operations/recovery.md)"
 )
 RECOVERY_ADVICE = (
     "Keep the data directory. If other nodes have replicas of its data, move it aside and start the node with an empty "

@@ -53,3 +53,18 @@ def test_two_founders_wait_for_the_member_that_has_its_data(cluster):
     cluster.world.start("n3")
     cluster.await_ready()
     assert cluster.read("default") == (0, 0)
+
+
+@pytest.mark.parametrize("gap_seconds", [0.5, 1, 1.5, 2, 3])
+def test_volumes_that_return_in_quick_succession_need_no_consent(cluster, gap_seconds):
+    cluster.stop("n1")
+    volumes = cluster.start_empty("n2", "n3")
+    cluster.world.start("n1")
+    assert cluster.wait(lambda: cluster.report.refused)
+    cluster.run(5)
+    for name, volume in volumes.items():
+        cluster.stop(name)
+        cluster.mount(name, volume)
+        cluster.run(gap_seconds)
+    cluster.run(15)
+    assert reads(cluster) == [(0, 0)] * 2

@@ -279,6 +279,19 @@ def test_refusal_says_whether_a_replica_is_left():
         assert words in cluster.missing().message
 
 
+def test_loss_of_the_last_replica_is_a_further_loss():
+    cluster = Cluster()
+    assert cluster.write(3)
+    cluster.world.kill(cluster.owners[0])
+    start_empty(cluster.world, cluster.owners[1:])
+    cluster.world.start(cluster.owners[0])
+    cluster.run()
+    seen = losses_of(cluster.world, cluster.bystander).epoch
+    start_empty(cluster.world, cluster.owners[:1])
+    assert len(cluster.loss.directories) == 3
+    assert losses_of(cluster.world, cluster.bystander).epoch > seen > 0
+
+
 def test_volume_from_before_two_losses_keeps_its_writes():
     cluster = Cluster()
     cluster.world.kill(cluster.owners[0])

@@ -70,8 +70,8 @@ def test_lost_data_is_one_finding_that_advises_the_volumes_first():
         "kv",
         "data is lost: about 50% of the keys of bank, locks (requests for them are refused) and about 25% of the keys "
         "of default (they can read as missing), because n2, n3 started without their data; restart these nodes one "
-        "at a time with their original volumes mounted; only if the volumes are permanently lost, run kvbus "
-        "accept-loss (see docs/operations/recovery.md)",
+        "at a time with their original volumes mounted, and wait until each is ready; only if the volumes are "
+        "permanently lost, run kvbus accept-loss (see docs/operations/recovery.md)",
     )
 
 

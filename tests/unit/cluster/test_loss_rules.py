@@ -169,7 +169,35 @@ def test_directory_whose_id_has_changed_in_a_restart_is_no_returned_volume():
 def test_record_of_a_lost_group_follows_its_last_replica():
     without, with_replica = recorded(LOST, "abc"), recorded(LOST, "abc", position=VOLUME.position)
     assert decide([VOLUME, EMPTIED, EMPTIED], without) == with_replica.groups[0]
-    assert decide([EMPTIED] * 3, with_replica) == without.groups[0]
+    loss = decide([EMPTIED] * 3, with_replica)
+    assert (loss.outcome, loss.epoch, loss.has_replica) == (LOST, EPOCH, False)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "earlier", "directory_ids", "expected"),
+    [
+        ([VOLUME, VOLUME, BEHIND], RETURNED, ["v0", "interim"], RETURNED),
+        ([VOLUME, EMPTIED, BEHIND], RETURNED, ["v0", "interim"], RETURNED),
+        ([VOLUME, VOLUME, BEHIND], ACCEPTED, ["v0", "interim"], LOST),
+        ([EMPTIED, VOLUME, BEHIND], RETURNED, ["v0", "volume"], LOST),
+        ([ROLLED_BACK, EMPTIED, BEHIND], RETURNED, ["v0", "volume"], LOST),
+        ([VOLUME, VOLUME, INTACT], RETURNED, ["volume", "interim"], LOST),
+        ([VOLUME, VOLUME, VOLUME, INTACT], RETURNED, ["v0", "interim", "interim"], LOST),
+    ],
+    ids=["next volume", "next loss", "no return", "no data", "partial data", "both changed", "half changed"],
+)
+def test_group_that_has_just_returned_continues_if_a_majority_is_unchanged(replicas, earlier, directory_ids, expected):
+    assert outcome(replicas, recorded(earlier, directory_ids, position=VOLUME.position)) is expected
+
+
+def test_replica_that_is_receiving_a_snapshot_does_not_hold_the_returned_entries():
+    replicas = [RECEIVING_SNAPSHOT._replace(is_learner=True, has_lost=True), VOLUME, BEHIND]
+    assert outcome(replicas, recorded(RETURNED, ["v0", "volume"], position=VOLUME.position)) is LOST
+
+
+def test_consent_after_a_return_is_no_second_return():
+    losses = replace(recorded(RETURNED, ["v0", "interim"], position=VOLUME.position), consents=consent("v0", "v1"))
+    assert outcome([VOLUME, EMPTIED, BEHIND], losses) is ACCEPTED
 
 
 def test_decision_is_made_once_for_each_set_of_directories():
