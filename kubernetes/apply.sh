@@ -60,6 +60,8 @@ EOF
       kubectl apply --filename - "$@"
     exit
   fi
+  echo "volume claims exist, so no cluster is founded; if they are empty and you want a new cluster," \
+    "run in each of the first three pods: touch /data/NEW_CLUSTER"
   exec kubectl apply --filename "$file" "$@"
 fi
 

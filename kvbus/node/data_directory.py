@@ -354,7 +354,7 @@ def _explain_missing_data(config: NodeConfig) -> str:
     if len(config.members) == 1:
         raise ConfigError(
             f"{problem}; put the data back or mount its volume. If another member has the data, set [cluster] join to "
-            f"its address. {founding}"
+            f"its address in place of any initial_members. {founding}"
         )
     return (
         f"{problem}, so the node waits for a member that has. If its volume still exists, mount it and restart the "

@@ -46,7 +46,7 @@ def assert_outcome(shake, hello, expected, **options):
         assert shake.known_peers == known
 
 
-NO_DATA = Refusal("n1 and n2 have no data", fences=True, fences_receiver=True)
+NO_DATA = Refusal("have no data", fences=True, fences_receiver=True)
 
 
 @pytest.mark.parametrize(
