@@ -20,6 +20,7 @@ from kvbus_modes.ap.frames import NO_DIGEST, write_payload
 from tests.sim import full_disk_matrix
 from tests.sim.restarts import restart
 from tests.sim.surveys import survey_of
+from tests.sim.worlds import founding_disk
 
 DISK_BYTES = 1_300_000
 VALUE = Random(1).randbytes(10_000)
@@ -128,7 +129,7 @@ def test_error_advises_a_drop_on_a_disk_without_a_free_byte_only_if_the_engine_h
     world = World(1, seed=1, partitions=4)
     world.kill("n1")
     process = world.processes["n1"]
-    process.config, process.disk = replace(process.config, engine=engine), MemoryDisk()
+    process.config, process.disk = replace(process.config, engine=engine), founding_disk()
     disk = process.disk
     disk.size_bytes = DISK_BYTES
     world.start("n1")

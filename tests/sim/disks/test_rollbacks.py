@@ -185,6 +185,10 @@ def test_cluster_starts_from_images_of_different_ages(seed, apart_seconds):
         world.roll_back(name, image)
     world.timeline.run(5)
     await_ready(world)
+    if world.topology.lost_groups:
+        # The newest image has revealed that both others lack writes.
+        world.change_members("admin.accept_loss", {})
+        world.timeline.run(8)
     ledger.allowed = oldest
     ledger.check("n1")
 

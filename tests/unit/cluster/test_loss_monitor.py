@@ -170,6 +170,15 @@ def test_group_that_continues_without_some_writes_repeats_no_revision(third, con
     assert any(each.rev_base for each in after.keyspaces) is is_raised
 
 
+@pytest.mark.parametrize(("position", "third", "epoch"), [((0, 0), INTACT, 0), (INTACT.position, EMPTIED, EPOCH + 1)])
+def test_lost_group_has_a_further_loss_only_if_its_last_replica_is_gone(position, third, epoch):
+    node = Node(EMPTIED, groups={0: GroupLoss(Outcome.LOST, 2, {0: "d0/0", 1: "d1"}, position=position)})
+    node.hear(1, EMPTIED)
+    node.hear(2, third)
+    losses = node.next_document().losses
+    assert (losses.groups[0].has_replica, losses.epoch) == (third is INTACT, epoch)
+
+
 @pytest.mark.parametrize(
     ("options", "has_lost", "is_emptied"),
     [
