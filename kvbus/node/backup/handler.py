@@ -137,8 +137,13 @@ class BackupHandler:
         }
 
     def _may_hide_loss(self, mode: str) -> bool:
-        """Return whether the mode's replicas may have been rebuilt from empty ones, before that loss is recorded."""
-        return not (self._capabilities[mode].uses_raft_groups or self._loss_monitor.may_end_rebuild())
+        """Return whether the mode's replicas may lack writes that no other replica can reveal.
+
+        They may have been rebuilt from empty ones before that loss is recorded, or be a copy that no peer has accepted.
+        """
+        links = self._context.links
+        is_current = self._loss_monitor.may_end_rebuild() and (links.is_diverged or not links.rejected_reason)
+        return not (self._capabilities[mode].uses_raft_groups or is_current)
 
     def _describe(self, keyspace: Keyspace) -> dict[str, object]:
         settings = {name: getattr(keyspace, name) for name in self._capabilities[keyspace.mode].settings}
@@ -174,7 +179,9 @@ class BackupHandler:
         if keyspace.space in self._context.topology.dropped_spaces:
             prepared = Prepared((), reason=f"keyspace {keyspace.name} was dropped or switched to another mode")
         elif len(prepared.stale) < len(prepared.partitions) and self._may_hide_loss(keyspace.mode):
-            prepared = Prepared((), reason="the node's data directory was emptied, and its rebuild has not ended")
+            prepared = Prepared(
+                (), reason="the node's data directory was emptied or restored, and is not up to date yet"
+            )
         losses = self._context.topology.state.losses
         pin.loss_epoch = losses.epoch
         if not self._capabilities[keyspace.mode].uses_raft_groups:

@@ -108,6 +108,22 @@ def test_copy_from_before_a_switch_serves_no_request_until_a_peer_accepts_it():
     assert not operated.write(via="n1")
 
 
+def test_ordinary_backup_takes_nothing_from_a_copy_that_no_peer_has_accepted():
+    operated = OperatedCluster(2, {"default": "ap"}, replicas=2)
+    world = operated.world
+    operated.await_ready()
+    copy = world.take_image("n1")
+    copy.stamped = "restored"
+    assert not operated.write()
+    world.kill("n1")
+    world.partition("n1")
+    operated.mount("n1", copy)
+    operated.run(5)
+    backup = Backup(BackupOptions(run_id=b"1"), lambda done, total: None)
+    manifest = backup.manifest(perform(world, backup.run(), SimulatedDriver(world, Random(1))), "kv", 0)
+    assert manifest.keyspaces["default"].keys == len(operated.written["default"])
+
+
 def test_restored_sole_replica_does_not_elect_itself_under_its_old_topology():
     world, old = restored_former_sole_owner("cp")
     assert replicas_of(world, old).led_group_count() == 0
