@@ -66,10 +66,24 @@ def test_write_is_degraded_or_refused_if_no_local_replica_responds(fault, is_typ
     assert not client.put(KEY, b"anywhere", w=2).degraded
 
 
-def test_best_effort_write_is_degraded_if_the_only_local_replica_is_full():
+def one_local_replica():
+    """Return a cluster, the eastern owner of ``KEY``, and the other eastern node."""
     sites = replace(Sites.of({"east": 2, "west": 2}), replicas={"east": 1, "west": 2})
     world = settled_world(4, sites=sites, keyspaces={"default": Keyspace(name="default", **LOCAL)}, run_seconds=5.0)
-    local, receiver = sorted(("n1", "n2"), key=lambda name: name not in world.owners("default", KEY))
+    return world, *sorted(("n1", "n2"), key=lambda name: name not in world.owners("default", KEY))
+
+
+def test_only_local_replica_coordinates_on_probation():
+    world, local, receiver = one_local_replica()
+    world.kill(local)
+    world.timeline.run(2)
+    world.start(local)
+    world.timeline.run(10)
+    assert world.client(receiver).put(KEY, b"value", receipt=True).receipt["node"] == local
+
+
+def test_best_effort_write_is_degraded_if_the_only_local_replica_is_full():
+    world, local, receiver = one_local_replica()
     disk = world.processes[local].disk
     disk.size_bytes = disk.used_bytes() + 10
     world.timeline.run(10)
