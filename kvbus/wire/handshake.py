@@ -370,9 +370,9 @@ class Handshake:
         if self.joined or hello.joined or max(self._epoch, hello.epoch) > FIRST_EPOCH or self._may_found():
             return None
         return Refusal(
-            "the founding members have no data; mount their volumes and restart them, or start one that has its data. "
-            "If only a later member has data, replace [cluster] initial_members with join and its address. To create a "
-            f"new, empty cluster instead, create the file {NEW_CLUSTER_NAME} in each founder's data directory",
+            "the founding members have no data; stop them all, mount their volumes and start them again. If only a "
+            "later member has data, replace [cluster] initial_members with join and its address. To create a new, "
+            f"empty cluster instead, create the file {NEW_CLUSTER_NAME} in each founder's data directory",
             fences=True,
             fences_receiver=True,
         )
