@@ -89,7 +89,7 @@ _SINCE_0_9 = [
     Reason("cancelled waiters", "none is served", "some are served", "Each cancelled waiter undid its write."),
     Reason("restart of the only owner", "several fail", "all succeed", "The witness kept the lead of Raft groups."),
 ]
-_SINCE_0_10 = []
+_SINCE_0_10 = [Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap")]
 
 REASONS = {
     "2453fcea": _SINCE_0_7 + _SINCE_BOTH + _SINCE_0_10,
