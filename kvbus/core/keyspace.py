@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import mmh3
 
-from kvbus.core.quorum import as_count
+from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
 from kvbus.errors import UnknownKeyspace
 
 DEFAULT_KEYSPACE = "default"
@@ -141,14 +141,15 @@ class Keyspace:
     @property
     def preset(self) -> str:
         """A label for the trade-off between reads and writes that ``n``, ``r`` and ``w`` make."""
-        r, w = as_count(self.r, self.n), as_count(self.w, self.n)
-        if isinstance(r, str) or isinstance(w, str):
+        if all(is_same_quorum(each, DEFAULT_QUORUM, self.n) for each in (self.r, self.w)):
+            return "R+W>N"
+        if isinstance(self.r, str) or isinstance(self.w, str):
             return f"R={self.r},W={self.w}"
-        if self.n > 1 and r == 1 and w == self.n:
+        if self.n > 1 and self.r == 1 and self.w == self.n:
             return "R=1,W=N"
-        if self.n > 1 and r == self.n and w == 1:
+        if self.n > 1 and self.r == self.n and self.w == 1:
             return "R=N,W=1"
-        return "R+W>N" if r + w > self.n else "R+W≤N"
+        return "R+W>N" if self.r + self.w > self.n else "R+W≤N"
 
     @property
     def layout(self) -> str:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash
 from kvbus.core.types import NodeIndex
 from tests.sim.bench import Bench, Reply
@@ -42,6 +43,11 @@ def test_reads_return_only_durable_values(seed: int) -> None:
     world.time.run(1)
     assert len(seen) == 181
     assert all(copies for reply, copies in seen if [b"a value"] in (reply.get("values"), *reply.get("values", ())))
+
+
+@pytest.mark.parametrize(("w", "preset"), [("quorum", "R+W>N"), (2, "R+W>N"), (3, "R=quorum,W=3")])
+def test_default_quorums_have_one_preset_however_they_are_written(w: int | str, preset: str) -> None:
+    assert Keyspace(name="default", r="quorum", w=w).preset == preset
 
 
 @pytest.mark.parametrize(("r", "w", "preset"), [(1, 3, "R=1,W=N"), (3, 1, "R=N,W=1"), (2, 2, "R+W>N"), (1, 1, "R+W≤N")])
