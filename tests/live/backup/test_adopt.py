@@ -188,6 +188,9 @@ def test_majority_serves_while_a_diverged_node_stays_apart(tmp_path):
 
         wait_for(lambda: "Keep its data directory" in reason(), lambda: nodes.log("n3"), seconds=PATIENCE_SECONDS)
         await_ready(nodes, NAMES[:2])
+        wait_for(lambda: "data_lost" in nodes.log("n1"), seconds=PATIENCE_SECONDS)
+        accepted = run_kvbus("accept-loss", "--yes", "--connect", nodes.node("n1").client)
+        assert accepted.returncode == 0, accepted.stderr
         write(b"last")
         with nodes.client("n2", deadline_ms=DEADLINE_MS) as client:
             for space in SPACES:
