@@ -288,8 +288,8 @@ class Coordinator:
         replicas = located.replicas
         if (counted := quorum.counted) & replicas.owners != replicas.owners:
             # The level is local. A best-effort write keeps its remote replicas if no local one responds, or as the
-            # substitutes of a single local one, whose disk may be full. They would outrank one that is on probation.
-            needs_substitute = counted.bit_count() == 1 and not (quorum.is_strict or counted & self._links.on_probation)
+            # substitutes of a single local one, whose disk may be full. They would outrank one that is unreliable.
+            needs_substitute = counted.bit_count() == 1 and not (quorum.is_strict or counted & self._links.unreliable())
             if counted & replicas.mask & self._links.responsive(now) and not needs_substitute:
                 replicas = replicas.among(counted)
             elif quorum.is_strict:
