@@ -62,13 +62,16 @@ def test_backup_is_degraded_until_the_disks_return():
     world.timeline.run(30)
     (finding,) = findings(survey_of(world))
     assert f"because {', '.join(sorted(disks))} started without their data" in finding.message
+    refused = tuple(world.topology.loss_report().refused)
     for options in ({}, {"each_group": True}, {"allows_stale": True}):
         started_at, manifest = world.timeline.now, take_backup(world, good, **options)
         assert world.timeline.now - started_at < 3
         assert deleted_by(manifest, good) == []
         for name, entry in manifest.keyspaces.items():
-            healthy = sum(world.partition_of(name, b"k%d" % number) not in lost for number in range(KEYS))
-            assert (entry.is_degraded, entry.missing_partitions, entry.keys) == (True, lost, healthy)
+            # Only a salvage reads the groups that have lost a majority.
+            missing = refused if name == "bank" and "allows_stale" not in options else lost
+            healthy = sum(world.partition_of(name, b"k%d" % number) not in missing for number in range(KEYS))
+            assert (entry.is_degraded, entry.missing_partitions, entry.keys) == (True, missing, healthy)
     with world.client() as client:
         interim = {b"interim%d" % number: b"v" for number in range(KEYS)}
         client.put_many(interim, raise_on_error=True)
@@ -126,6 +129,9 @@ def test_last_backup_from_before_a_rebuild_from_one_survivor_stays():
     start_empty(world, ["n1", "n3"])
     world.timeline.run(40)
     survey = survey_of(world)
-    assert findings(survey) == []
-    assert loss_warnings(survey)[0].startswith("writes may be lost: all keys of bank")
+    assert findings(survey)[0].message.startswith("data may be lost: all keys of bank")
+    assert loss_warnings(survey)[0].startswith("writes may be lost: all keys of default")
+    assert deleted_by(take_backup(world, good), older, good) == []
+    order(world, "n1", "accept_loss")
+    world.timeline.run(15)
     assert deleted_by(take_backup(world, good), older, good) == [older.name]

@@ -196,6 +196,9 @@ def test_two_emptied_replacements_are_rebuilt_from_the_survivor():
     for name in ("n2", "n3"):
         restart(world, name, MemoryDisk())
     world.timeline.run(20)
+    assert back_up(world, keyspaces=["bank"], allows_stale=True)[1] == {"bank": rows}
+    world.change_members("admin.accept_loss", {})
+    world.timeline.run(10)
     assert back_up(world, keyspaces=["bank"])[1] == {"bank": rows}
 
 

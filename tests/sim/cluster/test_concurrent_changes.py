@@ -13,6 +13,11 @@ from tests.sim.node_requests import ask, order, refusal
 from tests.sim.restarts import restart
 
 
+def added(**settings):
+    """Return the keyspace that a command with these settings adds."""
+    return Keyspace(**{"r": "quorum", "w": "quorum", **settings})
+
+
 def isolated_n3() -> World:
     world = world_of(3, 1)
     order(world, "n1", "keyspace", name="first")
@@ -59,14 +64,14 @@ def test_request_that_conflicts_with_a_concurrently_added_keyspace_is_rejected(m
     world = isolated_n3()
     order(world, "n1", "keyspace", name="ledger", mode=mode)
     assert message in refusal(ask_n3_and_heal(world, "keyspace", name="ledger", **late))[1]
-    assert served(world, "ledger") == {Keyspace(name="ledger", mode=mode)}
+    assert served(world, "ledger") == {added(name="ledger", mode=mode)}
 
 
 def test_a_request_without_a_mode_keeps_the_mode_of_a_concurrently_added_keyspace():
     world = isolated_n3()
     order(world, "n1", "keyspace", name="ledger", mode="cp")
     assert ask_n3_and_heal(world, "keyspace", name="ledger")["ok"]
-    assert world.topology.state.keyspaces[-1] == Keyspace(name="ledger", mode="cp")
+    assert world.topology.state.keyspaces[-1] == added(name="ledger", mode="cp")
 
 
 def test_two_names_with_one_hash_cannot_be_added_concurrently():
@@ -86,7 +91,7 @@ def test_a_change_that_looks_unnecessary_to_an_outdated_node_still_takes_effect(
     world = isolated_n3()
     order(world, "n1", "keyspace", name="first", w=3)
     assert ask_n3_and_heal(world, "keyspace", name="first", w=2)["ok"]
-    assert served(world, "first") == {Keyspace(name="first", w=2)}
+    assert served(world, "first") == {added(name="first", w=2)}
 
 
 def test_a_change_that_looks_invalid_to_an_outdated_node_still_takes_effect():
@@ -139,4 +144,4 @@ def test_the_recorded_mode_of_a_keyspace_that_no_longer_exists_does_not_apply_to
     )
     order(world, "n1", "keyspace", name="former", mode="ap")
     restart(world, "n1")
-    assert served(world, "former") == {Keyspace(name="former", mode="ap")}
+    assert served(world, "former") == {added(name="former", mode="ap")}

@@ -92,6 +92,8 @@ def test_two_replaced_disks_form_no_majority_while_the_third_node_is_down(is_res
                     act()
     world.start("n3")
     world.timeline.run(15)
+    world.change_members("admin.accept_loss", {})
+    world.timeline.run(10)
     assert read(world, "n1", [b"k", b"l"]) == {b"k": b"new", b"l": b"1"}
     assert learners(world) == {"n1": 0, "n2": 0, "n3": 0}
 

@@ -46,12 +46,20 @@ def test_a_rebalance_finishes_after_a_node_lost_its_log_tail(mode, flushes, kept
     assert_replicas_have(world, VALUES | NEWER)
 
 
+def accept_loss(world):
+    wait_for(world, lambda: world.topology.lost_groups)
+    world.change_members("admin.accept_loss", {})
+    wait_for(world, lambda: not world.topology.lost_groups)
+    world.timeline.run(5)
+
+
 @pytest.mark.parametrize("kept", [0, 0.5])
-def test_sole_replica_that_lost_its_log_tail_serves_its_tables(kept):
+def test_sole_replica_that_lost_its_log_tail_serves_its_tables_with_consent(kept):
     world = cluster("cp", 1, replicas=1)
     write(world, NEWER)
     revision = world.client("n1").put(b"last", b"1").rev
     lose_tail(world, "n1", kept)
+    accept_loss(world)
     assert_replicas_have(world, VALUES | NEWER)
     assert world.client("n1").put(b"last", b"2").rev > revision
 
@@ -70,6 +78,8 @@ def test_a_source_that_may_have_lost_votes_passes_on_its_writes_but_not_its_vote
         world.start(source)
     wait_for(world, lambda: replicas_of(world, target).groups)
     assert replicas_of(world, target).groups[0].log.learner_generation
+    # The target cannot know that the restored directory of the only replica had every write.
+    accept_loss(world)
     finish(world)
     assert_readable(world, VALUES | NEWER)
 
