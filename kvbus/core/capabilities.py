@@ -155,6 +155,11 @@ def keyspace_capabilities(hello: Mapping[str, object], keyspace: str) -> Capabil
     return reported_capabilities(hello, cast("Mapping[str, Mapping[str, str]]", hello["keyspaces"])[keyspace]["mode"])
 
 
+def keeps_siblings(capabilities: Capabilities, settings: Mapping[str, object]) -> bool:
+    """Return whether concurrent writes leave siblings in a keyspace. ``settings`` is its entry in a ``hello`` reply."""
+    return capabilities.keeps_siblings and settings.get("conflicts") != "newest" and not settings.get("typed")
+
+
 def match_mode(given: str, modes: Iterable[str]) -> str:
     """Return the name in ``modes`` that equals ``given`` in any letter case, or else ``given`` itself."""
     matches = [mode for mode in modes if mode.lower() == given.lower()]

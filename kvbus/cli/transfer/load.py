@@ -40,7 +40,7 @@ from kvbus.cli.output import (
 )
 from kvbus.cli.transfer.progress import progress
 from kvbus.client.collection.keys import KeyFormat
-from kvbus.core.capabilities import keyspace_capabilities
+from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.system.byte_text import readable
@@ -301,9 +301,7 @@ def _note(notice: str) -> None:
 def _keyspaces(connection: ClusterConnection) -> dict[str, bool]:
     """Map each keyspace of the cluster to whether it keeps siblings."""
     return {
-        name: keyspace_capabilities(connection.hello, name).keeps_siblings
-        and each.get("conflicts") != "newest"
-        and not each.get("typed")
+        name: keeps_siblings(keyspace_capabilities(connection.hello, name), each)
         for name, each in connection.keyspaces.items()
     }
 
