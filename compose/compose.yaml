@@ -78,7 +78,8 @@ services:
     depends_on:
       n1: { condition: service_healthy }
     environment: { KVBUS_CONNECT: "n1:7400,n2:7400,n3:7400" }
-    command: [gateway, --redis, "0.0.0.0:6379", --http, "0.0.0.0:8080", --allow-host, gateway, --insecure]
+    command:
+      [gateway, --redis, "0.0.0.0:6379", --db, 0=redis, --create, --http, "0.0.0.0:8080", --allow-host, gateway, --insecure]
     healthcheck:
       test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:8080/healthz', timeout=4)"]
       interval: 5s

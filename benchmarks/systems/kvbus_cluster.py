@@ -16,6 +16,7 @@ from benchmarks.harness.measurement import (
     parse_open_loop,
 )
 from benchmarks.harness.processes import HOST, Children, LoadProcess, module, run
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.local.config_files import KEYS as KEYS_FOLDER
 from kvbus.security.key_files import FIRST_CLIENT
 from tests.live.local_cluster import LocalCluster
@@ -50,6 +51,7 @@ class Kvbus:
         self._cluster = LocalCluster(self._folder, self._run_kvbus)
         self._loads: dict[str, LoadProcess] = {}
         self._pids: list[int] = []
+        self._gateway_keyspace = DEFAULT_KEYSPACE if self.mode == "cp" else None
 
     def missing(self) -> str | None:
         """Return None, because kvbus is always available."""
@@ -111,7 +113,12 @@ class Kvbus:
     def start_gateway(self) -> int:
         """Start a gateway, and return its Redis port."""
         name, port = f"{self._folder.name}-gateway", free_base_port(1)
-        command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--dir", str(self._folder))
+        place = ("--dir", str(self._folder))
+        if self._gateway_keyspace is None:
+            # The gateway refuses a keyspace that keeps siblings.
+            self._gateway_keyspace = "newest"
+            self._run_kvbus(["keyspace", "add", self._gateway_keyspace, "--conflicts", "newest", *place])
+        command = module("kvbus", "gateway", "--redis", f"{HOST}:{port}", "--db", f"0={self._gateway_keyspace}", *place)
         self._children.wait_for_port(name, self._children.spawn(name, command), port)
         return port
 

@@ -62,6 +62,11 @@ class User:
         self._requested_at = 0.0
         self._refresh: asyncio.Task[Description | ClientError] | None = None
 
+    @property
+    def was_idle(self) -> bool:
+        """Whether no request has renewed the description for so long that it may be of any age."""
+        return self._description is not None and self.clock.monotonic() - self._requested_at > 2 * _FRESH_SECONDS
+
     async def describe(self, *, fresh: bool = False) -> Description:
         """Return the cluster's description. Without ``fresh``, an old one is returned and renewed in the background.
 

@@ -25,8 +25,8 @@ from kvbus.testing.harness.simulated import SimulatedCluster
 KEYSPACES = {
     "one": {"mode": "cp", "placement": "one"},
     "tags": {"mode": "cp", "placement": "tags"},
-    "default": {"mode": "ap"},
-    "newest": {"mode": "ap", "conflicts": "newest"},
+    "default": {"mode": "ap", "conflicts": "newest"},
+    "newest": {"mode": "ap", "conflicts": "newest", "placement": "tags"},
     "typed": {"mode": "cp", "placement": "one", "typed": True},
     "typed-ap": {"mode": "ap", "typed": True},
 }

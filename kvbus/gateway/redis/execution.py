@@ -35,8 +35,9 @@ class _OutdatedSettings(Exception):
 
 
 def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
-    """Return the error for a job that cannot be atomic in this keyspace."""
+    """Return the error for a job that this keyspace cannot serve as Redis would."""
     try:
+        keyspace.require_no_siblings()
         if isinstance(job.work, Transaction):
             keyspace.require_cp("MULTI")
         elif job.work.command.needs_cp:

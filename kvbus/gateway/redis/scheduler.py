@@ -21,7 +21,7 @@ from kvbus.gateway.redis.execution import execute
 from kvbus.gateway.redis.job import GET, SET, Job, Transaction
 from kvbus.gateway.redis.replies import OK, RedisError, Reply
 from kvbus.gateway.redis.requests.retries import error_reply
-from kvbus.gateway.redis.requests.store import Store, chosen_sibling
+from kvbus.gateway.redis.requests.store import Store
 from kvbus.gateway.redis.tasks import Tasks
 from kvbus.gateway.redis.view import KeyspaceInfo
 from kvbus.gateway.users import SETTINGS_ERRORS
@@ -109,6 +109,8 @@ class Scheduler:
                 await work(await self.store.describe(), groups)
             except ClientError as error:
                 fail(error_reply(error, is_write=False))
+            except RedisError as error:
+                fail(error.as_reply())
 
         def fail(reply: RedisError) -> None:
             self.store.record_refusal(reply)
@@ -140,12 +142,12 @@ class Scheduler:
         self._release(group)
 
     async def _get(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
-        replies = await self.store.get([group[0].keys[0] for group in groups], _deadline(groups))
+        replies = await self.store.get(keyspace, [group[0].keys[0] for group in groups], _deadline(groups))
         for group, reply in zip(groups, replies, strict=True):
             if isinstance(reply, ClientError):
                 self._finish(group, error_reply(reply, is_write=False))
             else:
-                self._finish(group, chosen_sibling(reply.values))
+                self._finish(group, reply.value)
 
     async def _set(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         """Write the last value of each group. Nobody could have read the earlier values in between."""
@@ -194,6 +196,7 @@ class Scheduler:
             await self.store.put_once(items, groups[0][-1].ttl_ms, _deadline(groups))
         except ClientError as error:
             if isinstance(error, SETTINGS_ERRORS) and (current := await self.store.changed(keyspace)):
+                current.require_no_siblings()
                 await self._set(current, groups)
                 return
             reply = self._write_error(error)

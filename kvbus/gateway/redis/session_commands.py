@@ -226,9 +226,14 @@ async def _flush(session: Session, arguments: list[bytes]) -> Reply:
     if not settings.allow_flush:
         raise RedisError(f"{command} is disabled; start the gateway with --allow-flush", kind="flush")
     assert session.user is not None
+    numbers = settings.databases if command == "FLUSHALL" else [session.database_number]
+    databases = [session.service.database(session.user, number) for number in numbers]
     try:
-        for number in settings.databases if command == "FLUSHALL" else [session.database_number]:
-            await session.service.database(session.user, number).scans.flush()
+        for database in databases:
+            # A refusal must come before the first deletion.
+            await database.scheduler.store.describe()
+        for database in databases:
+            await database.scans.flush()
     except ClientError as error:
         code = "NOPERM" if isinstance(error, Unauthorized) else "UNKNOWN"
         raise RedisError(f"{command} has stopped, and some keys may be deleted ({error.message})", code) from None

@@ -36,6 +36,7 @@ class KeyspaceInfo(NamedTuple):
     value_bytes: int
     collection_bytes: int = MAX_COLLECTION_BYTES
     databases: Sequence[int] = (0,)
+    keeps_siblings: bool = False
 
     @property
     def remedy(self) -> str:
@@ -47,6 +48,8 @@ class KeyspaceInfo(NamedTuple):
 
     def refused_commands(self) -> list[str]:
         """Return the kinds of commands that the keyspace refuses, whatever the size of their values."""
+        if self.keeps_siblings:
+            return ["every command on keys, because the keyspace keeps siblings"]
         where = "with different {tags}" if self.placement == "tags" else "on several keys"
         kinds = {
             "locks (SET NX), other conditional and atomic writes, transactions and scripts": not self.is_cp,
@@ -55,6 +58,15 @@ class KeyspaceInfo(NamedTuple):
             f"atomic commands, transactions and scripts {where}": self.is_cp and self.placement != "one",
         }
         return [kind for kind, is_refused in kinds.items() if is_refused]
+
+    def require_no_siblings(self) -> None:
+        if self.keeps_siblings:
+            raise KeyspaceRefusal(
+                f"keyspace '{self.name}' keeps siblings, which Redis clients cannot see, so the database needs a "
+                f"keyspace of its own; {self.remedy}; if availability matters more than exact replies, first run: "
+                "kvbus keyspace add NEW_NAME --conflicts newest",
+                kind="siblings",
+            )
 
     def require_cp(self, feature: str) -> None:
         if not self.is_cp:

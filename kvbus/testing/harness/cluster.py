@@ -132,7 +132,7 @@ class Cluster(ABC):
         Args:
             name: The only node that the gateway uses. The gateway is on that node's side of a network partition. With
                 None, the gateway uses all nodes and therefore routes around a network partition.
-            keyspace: The keyspace of the Redis database 0.
+            keyspace: The keyspace of the Redis database 0. Redis commands are refused if it keeps siblings.
             options: Further arguments for ``kvbus gateway``.
 
         Returns:

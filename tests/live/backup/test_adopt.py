@@ -32,7 +32,7 @@ SPACES = ("default", "bank")
 SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n[security]\nkeys = "{keys}"\n'
 DEADLINE_MS = 20_000
 PATIENCE_SECONDS = 90
-OPEN_SETTINGS = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
+OPEN_SETTINGS = '[keyspaces.default]\nconflicts = "newest"\n[keyspaces.bank]\nmode = "cp"\n'
 GRACE_SECONDS, REBUILD_SECONDS = 15, 60
 
 

@@ -23,7 +23,7 @@ from kvbus.runtime.open_files import raise_open_files_limit
 from tests.live import delaying_relay, redis_gateway
 
 CLIENTS_PER_MODE, PERIOD_SECONDS, DELAY_SECONDS = 40, 1.0, 0.015
-KEYSPACES = ("default", "bank")
+KEYSPACES = ("cache", "bank")
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ async def write_during_stops(cluster, stops):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("stops", [pytest.param(3, marks=pytest.mark.slow), pytest.param(30, marks=pytest.mark.long)])
-@pytest.mark.kvbus(mode="real", keyspaces={"bank": "cp"})
+@pytest.mark.kvbus(mode="real", keyspaces={"cache": {"conflicts": "newest"}, "bank": "cp"})
 def test_graceful_stops_fail_no_write(cluster, stops):
     outcomes = asyncio.run(write_during_stops(cluster, stops))
     print(dict(outcomes))

@@ -14,7 +14,7 @@ from kvbus.gateway.users import User
 from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, QUEUED, Fails, raising
 
-AP, TYPED_AP = {"mode": "ap"}, {"mode": "ap", "typed": True}
+AP, TYPED_AP = {"mode": "ap", "conflicts": "newest"}, {"mode": "ap", "typed": True}
 CP, ONE = {"mode": "cp"}, {"mode": "cp", "placement": "one"}
 TYPED = ONE | {"typed": True}
 

@@ -65,6 +65,7 @@ class Http:
 @pytest.fixture(scope="module")
 def client():
     with simulated_cluster().client(keyspace="one") as opened:
+        opened.admin("keyspace", {"name": "default", "conflicts": "siblings"})
         yield opened
 
 

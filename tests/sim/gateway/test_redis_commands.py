@@ -198,7 +198,6 @@ def test_cache_commands_work_in_every_keyspace(gateway, keyspace):
     )
 
 
-@pytest.mark.parametrize("keyspace", ["default", "newest"])
 @pytest.mark.parametrize(
     ("command", "name"),
     [
@@ -212,8 +211,8 @@ def test_cache_commands_work_in_every_keyspace(gateway, keyspace):
         *((each, each.split()[0]) for each in ("MSET k 2 j 2", "RENAME k j", "WATCH k", "PERSIST k")),
     ],
 )
-def test_ap_keyspace_refuses_atomic_commands_by_name(gateway, keyspace, command, name):
-    replies = gateway.connect(keyspace).pipeline("SET k 1 EX 99", command, "MGET k j", "TTL k")
+def test_ap_keyspace_refuses_atomic_commands_by_name(gateway, command, name):
+    replies = gateway.connect("default").pipeline("SET k 1 EX 99", command, "MGET k j", "TTL k")
     assert replies == [OK, Fails(f"^ERR {name} needs a CP keyspace"), [b"1", None], 99]
 
 
@@ -222,21 +221,10 @@ def test_ap_keyspace_refuses_a_transaction_at_exec_and_writes_nothing(gateway):
     assert replies == [OK, QUEUED, Fails("MULTI needs a CP keyspace"), None]
 
 
-def test_get_returns_the_greatest_sibling_and_a_write_replaces_all(gateway, cluster):
-    redis, python = gateway.connect("default"), cluster.client()
-    for write, left in (("SET k new", [b"new"]), ("EXPIRE k 100", [b"pear"]), ("DEL k", [])):
-        python.delete("k")
-        for value in ("fig", "pear", "apple"):
-            python.put("k", value, ctx=b"")
-        assert [redis("GET k"), redis("MGET k"), len(python.get("k").values)] == [b"pear", [b"pear"], 3]
-        redis(write)
-        assert python.get("k").values == left
-
-
 def test_expire_in_an_ap_keyspace_does_not_revive_a_deleted_session(gateway, cluster):
-    redis = gateway.connect("newest")
+    redis = gateway.connect("default")
     redis("SET session anna")
-    gateway.client.after["get_many"] = lambda: cluster.client(keyspace="newest").delete("session")
+    gateway.client.after["get_many"] = lambda: cluster.client(keyspace="default").delete("session")
     redis("EXPIRE session 100")
     assert redis("GET session") is None
 

@@ -111,4 +111,5 @@ def test_compose_service_has_valid_options_and_publishes_only_on_loopback():
     given = get_command(app).load(name).make_context(name, arguments).params
     listeners = {protocol: Address.parse(given[protocol], protocol) for protocol in ("redis", "http")}
     Settings((), **listeners, insecure=given["insecure"], hosts=given["allow_host"])
+    assert (list(given["db"]), given["create"]) == (["0=redis"], True)
     assert service["ports"] == [f"127.0.0.1:{each.port}:{each.port}" for each in listeners.values()]

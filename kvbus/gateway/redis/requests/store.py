@@ -16,8 +16,8 @@ from typing import NamedTuple, cast
 from kvbus.client.api import failover
 from kvbus.client.api.failover import ID_BYTES, SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.api.scan import ScanPage
-from kvbus.client.failures import Siblings
 from kvbus.client.replies import GetReply, PutReply, TxnConflict, TxnReply
+from kvbus.core.capabilities import keeps_siblings
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
@@ -87,6 +87,15 @@ class Store:
         return self.clock.monotonic() + self.timeout_seconds
 
     async def describe(self) -> KeyspaceInfo:
+        """Return the settings for a command, or raise ``KeyspaceRefusal`` if the keyspace keeps siblings."""
+        was_idle, keyspace = self._user.was_idle, await self._known_settings()
+        # The nodes accept plain reads and writes with siblings too, so no error would reveal such a change.
+        if keyspace.keeps_siblings or (was_idle and not keyspace.is_typed):
+            keyspace = await self.changed(keyspace) or keyspace
+            keyspace.require_no_siblings()
+        return keyspace
+
+    async def _known_settings(self) -> KeyspaceInfo:
         await self._user.keyspace(self._name)
         keyspace = keyspace_info(await self._user.describe(), self._name, self._databases)
         self.max_read_keys = max(MIN_READ_KEYS, _READ_BYTES // keyspace.value_bytes)
@@ -96,7 +105,7 @@ class Store:
         """Ask a node for the keyspace's settings, and return them if they differ from ``known``."""
         try:
             await self._user.describe(fresh=True)
-            current = await self.describe()
+            current = await self._known_settings()
         except ClientError:
             return None
         return None if current == known else current
@@ -107,8 +116,16 @@ class Store:
         return known if known.is_cp else await self.changed(known) or known
 
     async def get(
-        self, keys: Sequence[bytes], deadline: float, *, with_ttl: bool = False, any_type: bool = False
+        self,
+        keyspace: KeyspaceInfo,
+        keys: Sequence[bytes],
+        deadline: float,
+        *,
+        with_ttl: bool = False,
+        any_type: bool = False,
     ) -> list[GetReply | ClientError]:
+        """Read keys independently of each other, or raise ``KeyspaceRefusal`` if the keyspace now keeps siblings."""
+
         async def send(batch: list[bytes], timeout_ms: int) -> list[GetReply | ClientError]:
             return await self._client.get_many(
                 batch,
@@ -119,7 +136,10 @@ class Store:
                 any_type=any_type,
             )
 
-        return await retry_each(self.clock, send, keys, deadline, is_repeatable=True)
+        replies = await retry_each(self.clock, send, keys, deadline, is_repeatable=True)
+        if not keyspace.is_typed and _contradicts(keyspace, replies):
+            (await self.changed(keyspace) or keyspace).require_no_siblings()
+        return replies
 
     async def read(
         self,
@@ -148,7 +168,7 @@ class Store:
             collections: list[bytes] = []
             for first in range(0, len(unread), step):
                 part = unread[first : first + step]
-                replies = await self.get(part, deadline, with_ttl=True, any_type=any_type)
+                replies = await self.get(keyspace, part, deadline, with_ttl=True, any_type=any_type)
                 for key, reply in zip(part, replies, strict=True):
                     if isinstance(reply, WrongType) and keyspace.is_typed and not any_type:
                         collections.append(key)
@@ -223,6 +243,7 @@ class Store:
         return len(cast("Sequence[object]", (await self._client.topology())["owners"]))
 
     async def scan(self, prefix: bytes, cursor: bytes | None, page_keys: int, deadline: float) -> ScanPage:
+        await self.describe()
         return await retry(
             self.clock,
             lambda timeout_ms: self._client.scan_page(
@@ -342,7 +363,7 @@ class Store:
 
         Unlike the request field ``retire``, this also works with nodes of older versions.
         """
-        placement = (await self.describe()).placement
+        placement = (await self._known_settings()).placement
         tag = tag_of(placement, key)
         unused_key = b"{%b}%b" % (tag, idempotency_key.hex().encode())
         if tag_of(placement, unused_key) != tag:
@@ -374,13 +395,7 @@ class Store:
     async def _send(self, key: bytes, update: Put | Touch | Edit, timeout_ms: int) -> None:
         client, name = self._client, self._name
         if isinstance(update, Touch):
-            try:
-                await client.touch(key, update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
-            except Siblings as siblings:
-                value = max(siblings.values)
-                await client.put(
-                    key, value, ctx=siblings.ctx, ttl_ms=update.ttl_ms, keyspace=name, deadline_ms=timeout_ms
-                )
+            await client.touch(key, update.ttl_ms, keyspace=name, deadline_ms=timeout_ms)
         elif isinstance(update, Put):
             if update.value is None:
                 await client.delete(key, keyspace=name, deadline_ms=timeout_ms)
@@ -404,18 +419,20 @@ def keyspace_info(description: Description, name: str, databases: Sequence[int])
         value_bytes=description.value_bytes(name),
         collection_bytes=cast("int", settings.get("value_bytes", MAX_COLLECTION_BYTES)),
         databases=databases,
+        keeps_siblings=keeps_siblings(description.capabilities[name], settings),
     )
+
+
+def _contradicts(keyspace: KeyspaceInfo, replies: Sequence[GetReply | ClientError]) -> bool:
+    """Return whether reads show that the settings are outdated. Only a CP keyspace has revisions."""
+    reads = [reply for reply in replies if not isinstance(reply, ClientError)]
+    return any([reply.rev is None for reply in reads] if keyspace.is_cp else [len(reply.values) > 1 for reply in reads])
 
 
 def _stored(reply: GetReply) -> Stored:
     """Convert a read. Concurrent writes of different types appear as the first of a string, a hash and a set."""
-    value: Value
-    if len(reply.values) > 1:
-        value = sibling = max(reply.values)
-        ttl_ms = reply.ttls_ms[reply.values.index(sibling)]
-    else:
-        typed, ttl_ms = reply.typed_value, reply.ttl_ms
-        value = typed.value if typed.value is not None else typed.fields or typed.members or None
+    typed, ttl_ms = reply.typed_value, reply.ttl_ms
+    value = typed.value if typed.value is not None else typed.fields or typed.members or None
     return Stored(value, None if ttl_ms is None else max(1, ttl_ms), reply.rev or 0)
 
 
@@ -455,8 +472,3 @@ def _for_client(value: Value) -> bytes | TypedValue:
     if isinstance(value, bytes):
         return value
     return TypedValue(fields=value) if isinstance(value, Mapping) else TypedValue(members=frozenset(value))
-
-
-def chosen_sibling(values: Sequence[bytes]) -> bytes | None:
-    """Return the value that Redis clients see. Siblings have no order in time, so every gateway takes the greatest."""
-    return max(values) if values else None
