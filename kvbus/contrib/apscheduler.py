@@ -140,7 +140,8 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
         return through_failover(call, self._client.deadline_ms / 1000)
 
     def _due_entries(self, now: datetime) -> list[bytes]:
-        end = self._index + _time(now + _MICROSECOND)
+        # Arithmetic on a local time would confuse the two hours that share it when daylight saving time ends.
+        end = self._index + _time(now.astimezone(UTC) + _MICROSECOND)
         entries = self._read(lambda: list(self._client.scan(self._index, end=end)))
         return [entry.key.removeprefix(self._index) for entry in entries]
 

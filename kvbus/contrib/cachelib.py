@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -11,7 +11,9 @@ from typing import Any
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
+from kvbus.client import InvalidValue
 from kvbus.contrib.expiring_values import ExpiringValues, Missing, Present, ValuesOrMisses, connect, to_ttl_ms
+from kvbus.contrib.keyspace_check import KeyspaceCheck
 from kvbus.contrib.outages import CircuitBreaker
 
 _DEFAULT_PREFIX = "cache/"
@@ -20,7 +22,10 @@ _DEFAULT_PREFIX = "cache/"
 class KvbusCache(BaseCache):
     """A cache that stores its values in a kvbus keyspace, where all processes share them.
 
-    A negative timeout expires a value immediately.
+    A negative timeout expires a value immediately. Each call raises ``ConfigError`` if the keyspace keeps siblings.
+
+    A value that is too large raises ``TooLarge``, and one that cannot be serialized raises ``InvalidValue``. Its key
+    keeps the previous value. If Flask-Caching has constructed the backend, such a value is a miss instead.
 
     Args:
         location: A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
@@ -45,9 +50,13 @@ class KvbusCache(BaseCache):
         **options: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
-        self.key_prefix = (_flask_caching_prefix() or _DEFAULT_PREFIX) if key_prefix is None else key_prefix
+        config = _flask_caching_config()
+        # Any other caller may be Flask-Session, which has no other copy of a session and ignores a result of False.
+        self._is_only_copy = config is None
+        default_prefix: str | Callable[[], str] = (config or {}).get("CACHE_KEY_PREFIX") or _DEFAULT_PREFIX
+        self.key_prefix = default_prefix if key_prefix is None else key_prefix
         client = connect(location, **options)
-        values = ExpiringValues(client, self._get_prefix)
+        values = ExpiringValues(client, KeyspaceCheck(client), self._get_prefix)
         self._values = ValuesOrMisses(values, CircuitBreaker(client)) if ignore_outages else values
 
     def get(self, key: str) -> Any:
@@ -81,13 +90,13 @@ class KvbusCache(BaseCache):
             timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
 
         Returns:
-            False if the value is too large or could not be serialized. The previous value is then deleted.
+            False if Flask-Caching's value is too large or cannot be serialized. The previous value is then deleted.
         """
-        data = self.serializer.dumps(value)
+        data = self._dump(key, value)
         if data is None:
             self._values.delete_many([key])
             return False
-        return self._values.set(key, data, self._ttl_ms(timeout))
+        return self._values.set(key, data, self._ttl_ms(timeout), raise_too_large=self._is_only_copy)
 
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[str]:
         """Store several values.
@@ -97,12 +106,13 @@ class KvbusCache(BaseCache):
             timeout: The TTL in seconds. 0 means no expiry, and None selects the default timeout.
 
         Returns:
-            The keys that were stored. If a value is too large or cannot be serialized, its key is deleted.
+            The keys that were stored.
         """
-        dumped = {key: self.serializer.dumps(value) for key, value in mapping.items()}
+        dumped = {key: self._dump(key, value) for key, value in mapping.items()}
         values = {key: data for key, data in dumped.items() if data is not None}
-        failed = set(self._values.set_many(values, self._ttl_ms(timeout)))
-        self._values.delete_many(key for key in dumped if key not in values)
+        failed = set(self._values.set_many(values, self._ttl_ms(timeout), raise_too_large=self._is_only_copy))
+        if unserializable := [key for key in dumped if key not in values]:
+            self._values.delete_many(unserializable)
         return [key for key in values if key not in failed]
 
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
@@ -119,9 +129,11 @@ class KvbusCache(BaseCache):
         Raises:
             RequestTimeout: The outcome is unknown.
         """
-        data = self.serializer.dumps(value)
+        data, ttl_ms = self._dump(key, value), self._ttl_ms(timeout)
         is_pickle = getattr(self.serializer.loads, "__func__", None) is BaseSerializer.loads
-        return data is not None and self._values.add(key, data, self._ttl_ms(timeout), is_pickle=is_pickle)
+        return data is not None and self._values.add(
+            key, data, ttl_ms, is_pickle=is_pickle, raise_too_large=self._is_only_copy
+        )
 
     def delete(self, key: str) -> bool:
         """Delete a value.
@@ -208,6 +220,12 @@ class KvbusCache(BaseCache):
     def _get_prefix(self) -> str:
         return self.key_prefix if isinstance(self.key_prefix, str) else self.key_prefix()
 
+    def _dump(self, key: str, value: Any) -> bytes | None:
+        data: bytes | None = self.serializer.dumps(value)
+        if data is None and self._is_only_copy:
+            raise InvalidValue(key, "the value cannot be serialized, so nothing was written; see cachelib's warning")
+        return data
+
     def _load(self, data: bytes | None) -> Any:
         return None if data is None else self.serializer.loads(data)
 
@@ -216,8 +234,8 @@ class KvbusCache(BaseCache):
         return None if seconds == 0 else to_ttl_ms(seconds)
 
 
-def _flask_caching_prefix() -> str | Callable[[], str] | None:
-    """Return ``CACHE_KEY_PREFIX`` if Flask-Caching is constructing the backend, and None otherwise.
+def _flask_caching_config() -> Mapping[str, Any] | None:
+    """Return Flask-Caching's settings if it is constructing the backend, and None otherwise.
 
     Flask-Caching passes no configuration to a backend whose import path contains "cachelib". It also has no application
     context at that time, and it does not keep the settings that were passed to ``init_app``. The merged settings exist
@@ -226,7 +244,7 @@ def _flask_caching_prefix() -> str | Callable[[], str] | None:
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code.co_name == "_set_cache" and frame.f_globals.get("__name__") == "flask_caching":
-            prefix: str | Callable[[], str] | None = frame.f_locals["config"].get("CACHE_KEY_PREFIX")
-            return prefix
+            config: Mapping[str, Any] = frame.f_locals["config"]
+            return config
         frame = frame.f_back
     return None

@@ -8,20 +8,23 @@ from functools import cache
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends import cached_db  # pyright: ignore[reportMissingTypeStubs]
 from django.contrib.sessions.backends.cache import SessionStore  # pyright: ignore[reportMissingTypeStubs]
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache  # pyright: ignore[reportMissingTypeStubs]
 
 from kvbus.contrib.expiring_values import ExpiringValues, ValuesOrMisses, shared_client, to_ttl_ms
+from kvbus.contrib.keyspace_check import KeyspaceCheck
 from kvbus.contrib.outages import CircuitBreaker
 
 _PREFIX = "django/"
-_breaker_of = cache(CircuitBreaker)
+_breaker_of, _check_of = cache(CircuitBreaker), cache(KeyspaceCheck)
 
 
 class KvbusCache(BaseCache):  # type: ignore[misc]
     """A Django cache backend that stores its values in a kvbus keyspace.
 
-    All keys start with ``django/``, and :meth:`clear` deletes only those keys.
+    All keys start with ``django/``, and :meth:`clear` deletes only those keys. Each call raises
+    ``ConfigError`` if the keyspace keeps siblings.
 
     Args:
         location: The ``LOCATION`` setting. A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node
@@ -35,7 +38,7 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         options = dict(params.get("OPTIONS", {}))
         ignores_outages = options.pop("ignore_outages", False)
         client = shared_client(location if isinstance(location, str) else tuple(location), **options)
-        values = ExpiringValues(client, lambda: _PREFIX)
+        values = ExpiringValues(client, _check_of(client), lambda: _PREFIX)
         self._values = ValuesOrMisses(values, _breaker_of(client)) if ignores_outages else values
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
@@ -76,8 +79,12 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
             value: The value to store.
             timeout: The TTL in seconds. None means no expiry, and 0 expires the value immediately.
             version: The key version. None selects the cache's default version.
+
+        Raises:
+            TooLarge: The value is too large, and is a session that only the cache stores. The previous value stays.
         """
-        self._values.set(self._key(key, version), _dump(value), self._ttl_ms(timeout))
+        full_key, ttl_ms = self._key(key, version), self._ttl_ms(timeout)
+        self._values.set(full_key, _dump(value), ttl_ms, raise_too_large=_is_session_key(key))
 
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -94,7 +101,8 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
         """
         by_full_key = {self._key(key, version): key for key in data}
         values = {full_key: _dump(data[key]) for full_key, key in by_full_key.items()}
-        return [by_full_key[full_key] for full_key in self._values.set_many(values, self._ttl_ms(timeout))]
+        failed = self._values.set_many(values, self._ttl_ms(timeout), raise_too_large=False)
+        return [by_full_key[full_key] for full_key in failed]
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
@@ -254,11 +262,15 @@ class KvbusCache(BaseCache):  # type: ignore[misc]
 
 
 def _is_session_key(key: object) -> bool:
-    """Return whether a key belongs to Django's cache sessions, or to a subclass with its own prefix."""
-    stores: list[Any] = [SessionStore]
+    """Return whether a key belongs to a session that only the cache stores. A subclass may have its own prefix.
+
+    The longest prefix decides, because that of ``cached_db`` sessions begins with that of cache sessions.
+    """
+    stores: list[Any] = [SessionStore, cached_db.SessionStore]
     for store in stores:
         stores += store.__subclasses__()
-    return any(store.cache_key_prefix and str(key).startswith(str(store.cache_key_prefix)) for store in stores)
+    owners = [each for each in stores if each.cache_key_prefix and str(key).startswith(str(each.cache_key_prefix))]
+    return bool(owners) and issubclass(max(owners, key=lambda each: len(str(each.cache_key_prefix))), SessionStore)
 
 
 def _dump(value: Any) -> bytes:

@@ -7,9 +7,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-from kvbus.client import Client, GetReply, Siblings
+from kvbus.client import Client, GetReply
+from kvbus.contrib.keyspace_check import KeyspaceCheck
 from kvbus.contrib.outages import OUTAGES, CircuitBreaker, logger
 from kvbus.errors import ClientError, Conflict, RequestTimeout, TooLarge, Unsupported
 
@@ -59,17 +60,19 @@ backend would therefore reconnect for every request.
 
 
 class ExpiringValues:
-    """The values of one cache. If a key has several concurrent values, all readers get the same value.
+    """The values of one cache. Each call raises ``ConfigError`` if the keyspace keeps siblings.
 
     A TTL of 0 expires a value immediately. A value that exceeds the size limit is not stored, and a warning is logged.
+    With ``raise_too_large``, such a value raises ``TooLarge`` instead, and its key keeps the previous value.
 
     Args:
         client: The client to use.
+        check: The check of that client's keyspace.
         prefix: A function that returns the prefix of all keys in this cache.
     """
 
-    def __init__(self, client: Client, prefix: Callable[[], str]) -> None:
-        self._client = client
+    def __init__(self, client: Client, check: KeyspaceCheck, prefix: Callable[[], str]) -> None:
+        self._client, self._check = client, check
         self._prefix = prefix
 
     def get(self, key: str) -> bytes | None:
@@ -81,7 +84,7 @@ class ExpiringValues:
         Returns:
             The value, or None if the key is not cached.
         """
-        return _value(self._client.get(self._stored_key(key)))
+        return self._read(self._stored_key(key)).value
 
     def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
         """Read several values.
@@ -92,15 +95,19 @@ class ExpiringValues:
         Returns:
             The value of each key, in order, with None for a key that is not cached.
         """
-        return list(map(_value, self._client.get_many(self._stored_keys(keys), raise_on_error=True)))
+        replies = self._checked_client().get_many(self._stored_keys(keys), raise_on_error=True)
+        for reply in replies:
+            self._check.after_reply(reply)
+        return [reply.value for reply in replies]
 
-    def set(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
+    def set(self, key: str, value: bytes, ttl_ms: int | None, *, raise_too_large: bool) -> bool:
         """Store a value, replacing any existing one.
 
         Args:
             key: The cache key.
             value: The value to store.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
+            raise_too_large: Whether a value that is too large raises an error.
 
         Returns:
             False if the value is too large. The previous value is then deleted, because it is out of date.
@@ -109,19 +116,25 @@ class ExpiringValues:
             self.delete_many([key])
             return True
         try:
-            _retry_on_timeout(lambda: self._client.put(self._stored_key(key), value, ttl_ms=ttl_ms))
+            reply = _retry_on_timeout(lambda: self._checked_client().put(self._stored_key(key), value, ttl_ms=ttl_ms))
         except TooLarge as error:
+            if raise_too_large:
+                raise
             _warn_too_large(error)
             self.delete_many([key])
             return False
+        self._check.after_reply(reply)
         return True
 
-    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None, *, raise_outage: bool = False) -> list[str]:
+    def set_many(
+        self, values: Mapping[str, bytes], ttl_ms: int | None, *, raise_too_large: bool, raise_outage: bool = False
+    ) -> list[str]:
         """Store several values.
 
         Args:
             values: The values to store, by key.
             ttl_ms: The TTL in milliseconds, or None for no expiry.
+            raise_too_large: Whether a value that is too large raises an error, after the others have been stored.
             raise_outage: Whether to raise an error if an outage has kept every value from being stored.
 
         Returns:
@@ -137,13 +150,13 @@ class ExpiringValues:
         if raise_outage and errors and all(isinstance(errors.get(key), OUTAGES) for key in values):
             raise next(iter(errors.values()))
         if too_large := [key for key, error in errors.items() if isinstance(error, TooLarge)]:
+            if raise_too_large:
+                raise errors[too_large[0]]
             _warn_too_large(errors[too_large[0]])
             self.delete_many(too_large)
         return [key for key in values if key in errors]
 
-    def add(
-        self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool, raise_too_large: bool = False
-    ) -> bool:
+    def add(self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool, raise_too_large: bool) -> bool:
         """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
 
         Args:
@@ -175,20 +188,20 @@ class ExpiringValues:
             return False
 
     def _add(self, key: str, value: bytes, ttl_ms: int | None, *, is_unique: bool) -> bool:
-        current: list[bytes] = []
+        current = cast("bytes | None", None)
         is_sent = False
 
-        def first(values: list[bytes]) -> bytes:
+        def first(stored: bytes | None) -> bytes:
             nonlocal current, is_sent
-            current = values
-            if values:
+            current = stored
+            if stored is not None:
                 raise Present
             is_sent = True
             return value
 
         def attempt() -> bool:
             try:
-                self._client.modify(self._stored_key(key), first, ttl_ms=ttl_ms)
+                self.modify(key, first, ttl_ms)
             except Present:
                 return False
             return True
@@ -199,7 +212,7 @@ class ExpiringValues:
             may_be_applied = is_sent
             if _retry(attempt, timeout):
                 return True
-            if not may_be_applied or value not in current:
+            if not may_be_applied or value != current:
                 return False
             if is_unique:
                 return True
@@ -214,7 +227,11 @@ class ExpiringValues:
             change: A function that receives the current value, or None if there is none, and returns the new value.
             ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
         """
-        self._client.modify(self._stored_key(key), lambda values: change(values[0] if values else None), ttl_ms=ttl_ms)
+
+        def merge(values: list[bytes]) -> bytes:
+            return change(GetReply(values, None).value)
+
+        self._check.after_reply(self._checked_client().modify(self._stored_key(key), merge, ttl_ms=ttl_ms))
         return True
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
@@ -229,23 +246,7 @@ class ExpiringValues:
         """
         if ttl_ms == 0:
             return self.delete(key)
-        new_ttl_ms = ttl_ms or FOR_EVER_MS
-
-        def same(stored: bytes | None) -> bytes:
-            if stored is None:
-                raise Missing
-            return stored
-
-        try:
-            return _retry_on_timeout(lambda: self._client.touch(self._stored_key(key), new_ttl_ms))
-        except Siblings:
-            pass
-        # The key has concurrent values (siblings). Replace them with the one that ``get`` returns.
-        try:
-            self.modify(key, same, new_ttl_ms)
-        except Missing:
-            return False
-        return True
+        return _retry_on_timeout(lambda: self._checked_client().touch(self._stored_key(key), ttl_ms or FOR_EVER_MS))
 
     def delete(self, key: str) -> bool:
         """Delete a value.
@@ -257,7 +258,7 @@ class ExpiringValues:
             Whether the key was cached. In a CP keyspace, only one of several concurrent calls returns True.
         """
         stored_key = self._stored_key(key)
-        reply = self._client.get(stored_key)
+        reply = self._read(stored_key)
         for _ in range(_DELETE_ATTEMPTS):
             if reply.rev is None:
                 break
@@ -266,7 +267,7 @@ class ExpiringValues:
             try:
                 self._client.cas(stored_key, None, rev=reply.rev)
             except Conflict:
-                reply = self._client.get(stored_key)
+                reply = self._read(stored_key)
             except (RequestTimeout, Unsupported):
                 # A keyspace refuses the ``cas`` if it has been switched to AP since the read.
                 break
@@ -282,20 +283,38 @@ class ExpiringValues:
             keys: The cache keys.
         """
         stored_keys = self._stored_keys(keys)
-        _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
+        _retry_on_timeout(lambda: self._checked_client().delete_many(stored_keys, raise_on_error=True))
         return True
 
     def clear(self) -> bool:
         """Delete all values whose keys start with the prefix, and return True."""
-        stored_keys = [entry.key for entry in self._client.scan(self._prefix())]
+        stored_keys = [entry.key for entry in self._checked_client().scan(self._prefix())]
         _retry_on_timeout(lambda: self._client.delete_many(stored_keys, raise_on_error=True))
         return True
+
+    def _checked_client(self) -> Client:
+        self._check.before_call()
+        return self._client
+
+    def _read(self, stored_key: bytes) -> GetReply:
+        reply = self._checked_client().get(stored_key)
+        self._check.after_reply(reply)
+        return reply
 
     def _put_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> dict[str, ClientError]:
         """Store the values, and return the error of each key that failed."""
         items = [(self._stored_key(key), value) for key, value in values.items()]
-        outcomes = zip(values, self._client.put_many(items, ttl_ms=ttl_ms, raise_on_error=False), strict=True)
-        return {key: outcome for key, outcome in outcomes if isinstance(outcome, ClientError)}
+        try:
+            outcomes = self._checked_client().put_many(items, ttl_ms=ttl_ms, raise_on_error=False)
+        except OUTAGES as error:
+            return dict.fromkeys(values, error)
+        errors: dict[str, ClientError] = {}
+        for key, outcome in zip(values, outcomes, strict=True):
+            if isinstance(outcome, ClientError):
+                errors[key] = outcome
+            else:
+                self._check.after_reply(outcome)
+        return errors
 
     def _stored_keys(self, keys: Iterable[str]) -> list[bytes]:
         return list(map(self._stored_key, keys))
@@ -326,11 +345,11 @@ class ValuesOrMisses:
     def get_many(self, keys: Collection[str]) -> list[bytes | None]:
         return self._call(lambda: self._values.get_many(keys), [None for _ in keys])
 
-    def set(self, key: str, value: bytes, ttl_ms: int | None) -> bool:
-        return self._call(lambda: self._values.set(key, value, ttl_ms), False)
+    def set(self, key: str, value: bytes, ttl_ms: int | None, **options: bool) -> bool:
+        return self._call(lambda: self._values.set(key, value, ttl_ms, **options), False)
 
-    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None) -> list[str]:
-        return self._call(lambda: self._values.set_many(values, ttl_ms, raise_outage=True), list(values))
+    def set_many(self, values: Mapping[str, bytes], ttl_ms: int | None, **options: bool) -> list[str]:
+        return self._call(lambda: self._values.set_many(values, ttl_ms, raise_outage=True, **options), list(values))
 
     def add(self, key: str, value: bytes, ttl_ms: int | None, **options: bool) -> bool:
         return self._call(lambda: self._values.add(key, value, ttl_ms, **options), False)
@@ -383,9 +402,3 @@ def _retry(write: Callable[[], Result], timeout: RequestTimeout) -> Result:
         raise
     except ClientError as error:
         raise timeout from error
-
-
-def _value(reply: GetReply | ClientError) -> bytes | None:
-    if isinstance(reply, ClientError):
-        raise reply
-    return reply.values[0] if reply.values else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from time import monotonic
 from typing import cast
@@ -17,7 +17,7 @@ from kvbus.backup.steps import Discover, Procedure
 from kvbus.cli.backup.connections import open_driver
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr, waiting
-from kvbus.core.capabilities import reported_capabilities
+from kvbus.core.capabilities import keeps_siblings, reported_capabilities
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.switch.procedure import ModeSwitch, Phase, SiblingsFound, SwitchOptions
 from kvbus.system.byte_text import readable
@@ -31,6 +31,10 @@ _TO_MERGING = (
     "The keyspace stays available during network partitions, but a read can miss the last write.",
     "Locks, transactions and cas stop working, so a lock that is held now no longer protects anything.",
     "Requests with rev or with an increment's id are refused. Only a typed keyspace keeps serving increments.",
+)
+_TO_SIBLINGS = (
+    "The cache backends and the Redis gateway refuse a keyspace that keeps siblings. Give them a keyspace of their "
+    "own, in mode cp or with --conflicts newest."
 )
 _AP_DEFAULTS = {
     "r": "the default r",
@@ -66,13 +70,15 @@ class Switched:
 
 
 def describe_switch(
-    connection: ClusterConnection, name: str, mode: str, *, settings: Collection[str] = (), keeps_newest: bool = False
+    connection: ClusterConnection, name: str, mode: str, *, settings: Mapping[str, object], keeps_newest: bool = False
 ) -> list[str]:
-    """Return the lines that say what a switch changes. ``settings`` names the settings that the command provides."""
+    """Return the lines that say what a switch changes. ``settings`` has the settings that the command provides."""
     current = connection.keyspaces[name]
     source, target = (reported_capabilities(connection.hello, str(each)) for each in (current["mode"], mode))
     lines = list[str](_TO_LINEARIZABLE if target.is_linearizable else _TO_MERGING if target.merges_writes else ())
-    may_have_siblings = source.keeps_siblings and current.get("conflicts") != "newest" and not current.get("typed")
+    if keeps_siblings(target, {"typed": current.get("typed"), **settings}):
+        lines.append(_TO_SIBLINGS)
+    may_have_siblings = keeps_siblings(source, current)
     if may_have_siblings and keeps_newest:
         lines.append("A key with siblings keeps only its last write.")
     elif may_have_siblings:

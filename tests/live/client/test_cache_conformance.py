@@ -17,14 +17,14 @@ import flask
 import flask_caching
 from cachelib.serializers import JSONSerializer
 
-from kvbus.contrib import cachelib, django
+from kvbus.contrib import django
 
 BACKEND = "kvbus.contrib.cachelib.KvbusCache"
 
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory):
-    settings = '[keyspaces.default]\n[keyspaces.bank]\nmode = "cp"\n'
+    settings = '[keyspaces.default]\nconflicts = "newest"\n[keyspaces.bank]\nmode = "cp"\n'
     with local_cluster(tmp_path_factory.mktemp("caches") / "cluster", nodes=1, settings=settings) as running:
         yield running.addresses
 
@@ -49,7 +49,10 @@ def django_cache(addresses, keyspace):
 
 @pytest.fixture
 def cachelib_cache(addresses, keyspace):
-    cache = cachelib.KvbusCache(addresses, keyspace=keyspace)
+    options = {"keyspace": keyspace, "key_prefix": "cache/"}
+    app = flask.Flask("shop")
+    flask_caching.Cache(app, config={"CACHE_TYPE": BACKEND, "CACHE_ARGS": [addresses], "CACHE_OPTIONS": options})
+    (cache,) = app.extensions["cache"].values()
     cache.clear()
     yield cache
     cache._values._client.close()
@@ -162,12 +165,11 @@ def test_only_one_concurrent_delete_succeeds(cache):
 
 
 @pytest.mark.parametrize("keyspace", ["default"])
-def test_touch_accepts_siblings(django_cache, client):
+def test_touch_keeps_the_newest_of_concurrent_values(django_cache, client):
     for value in (1, 2):
         client.put("django/:1:key", pickle.dumps(value), ctx=b"")
-    before = django_cache.get("key")
     assert django_cache.touch("key", 60)
-    assert django_cache.get("key") == before
+    assert django_cache.get("key") == 2
 
 
 def test_django_async_methods_match_the_sync_ones(django_cache, client):
@@ -203,6 +205,7 @@ def test_cachelib_drops_the_old_value_if_the_new_one_cannot_be_serialized(cachel
     cachelib_cache.set_many({"a": 1, "b": 1})
     assert not cachelib_cache.set("a", b"")
     assert cachelib_cache.set_many({"b": b""}) == []
+    assert not cachelib_cache.add("a", b"")
     assert cachelib_cache.get_many("a", "b") == [None, None]
 
 

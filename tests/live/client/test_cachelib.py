@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import timedelta
 from time import sleep
 
 import pytest
 
-from kvbus import Client
-from tests.live.local_cluster import LocalCluster
+from kvbus import Client, InvalidValue, TooLarge
+from tests.live.local_cluster import LocalCluster, local_cluster
 
 pytest.importorskip("flask_caching")
 from cachelib.serializers import JSONSerializer
@@ -16,9 +17,15 @@ from cachelib.serializers import JSONSerializer
 from kvbus.contrib.cachelib import KvbusCache
 
 
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with local_cluster(tmp_path_factory.mktemp("cache") / "cluster", nodes=1, mode="cp") as running:
+        yield running
+
+
 @pytest.fixture
-def cache(unharmed_cluster: LocalCluster) -> KvbusCache:
-    cache = KvbusCache(unharmed_cluster.addresses, default_timeout=60, key_prefix="flask/")
+def cache(cluster: LocalCluster) -> KvbusCache:
+    cache = KvbusCache(cluster.addresses, default_timeout=60, key_prefix="flask/")
     cache.clear()
     return cache
 
@@ -52,36 +59,44 @@ def test_counters_start_at_zero(cache: KvbusCache) -> None:
     assert (cache.inc("visits", 3), cache.dec("visits"), cache.get("visits")) == (3, 2, 2)
 
 
-def test_clear_keeps_keys_with_another_prefix(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
+def test_clear_keeps_keys_with_another_prefix(cache: KvbusCache, cluster: LocalCluster) -> None:
     cache.set("key", 1)
-    with Client(unharmed_cluster.addresses) as client:
+    with Client(cluster.addresses) as client:
         client.put("no cache", "stays")
         assert cache.clear()
         assert client.get("no cache").value == b"stays"
     assert not cache.has("key")
 
 
-def test_another_serializer_can_be_set(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
+def test_another_serializer_can_be_set(cache: KvbusCache, cluster: LocalCluster) -> None:
     cache.serializer = JSONSerializer()
     cache.set("key", {"a": 1})
-    with Client(unharmed_cluster.addresses) as client:
+    with Client(cluster.addresses) as client:
         assert client.get("flask/key").value == b'{"a": 1}'
 
 
-def test_unserializable_value_is_not_stored(cache: KvbusCache) -> None:
+@pytest.mark.parametrize(
+    ("value", "error"), [(b"no JSON", InvalidValue), ("x" * 20_000, TooLarge)], ids=["bytes", "long"]
+)
+def test_value_that_cannot_be_stored_raises_and_keeps_the_previous_one(cache: KvbusCache, value, error) -> None:
     cache.serializer = JSONSerializer()
-    assert not cache.set("key", b"no JSON")
-    assert not cache.add("key", b"no JSON")
-    assert cache.set_many({"key": b"no JSON", "other": 1}) == ["other"]
-    assert not cache.has("key")
+    cache.set("key", 1)
+    for call in (
+        lambda: cache.set("key", value),
+        lambda: cache.set_many({"key": value}),
+        lambda: cache.add("new", value),
+    ):
+        with pytest.raises(error):
+            call()
+    assert cache.get_many("key", "new") == [1, None]
 
 
-def test_flask_caching_loads_the_backend_by_name(unharmed_cluster: LocalCluster) -> None:
+def test_flask_caching_loads_the_backend_by_name(cluster: LocalCluster) -> None:
     import flask
     import flask_caching
 
     app = flask.Flask("shop")
-    app.config.update(CACHE_TYPE="kvbus.contrib.cachelib.KvbusCache", CACHE_ARGS=[unharmed_cluster.addresses])
+    app.config.update(CACHE_TYPE="kvbus.contrib.cachelib.KvbusCache", CACHE_ARGS=[cluster.addresses])
     cache = flask_caching.Cache(app)
     made: list[int] = []
 

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from time import sleep
 
 import pytest
 
 from kvbus import Client
-from tests.live.local_cluster import LocalCluster
+from tests.live.local_cluster import LocalCluster, local_cluster
 
 pytest.importorskip("django")
 from kvbus.contrib.django import KvbusCache
 
 
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with local_cluster(tmp_path_factory.mktemp("cache") / "cluster", nodes=1, mode="cp") as running:
+        yield running
+
+
 @pytest.fixture
-def cache(unharmed_cluster: LocalCluster) -> KvbusCache:
-    cache = KvbusCache(unharmed_cluster.addresses, {})
+def cache(cluster: LocalCluster) -> KvbusCache:
+    cache = KvbusCache(cluster.addresses, {})
     cache.clear()
     return cache
 
@@ -70,23 +77,21 @@ def test_incr_and_decr_keep_the_ttl(cache: KvbusCache) -> None:
         cache.incr("visits")
 
 
-def test_versions_and_prefixes_are_isolated_but_cleared_together(
-    cache: KvbusCache, unharmed_cluster: LocalCluster
-) -> None:
-    other = KvbusCache(",".join(unharmed_cluster.addresses), {"KEY_PREFIX": "other", "VERSION": 2})
+def test_versions_and_prefixes_are_isolated_but_cleared_together(cache: KvbusCache, cluster: LocalCluster) -> None:
+    other = KvbusCache(",".join(cluster.addresses), {"KEY_PREFIX": "other", "VERSION": 2})
     cache.set("key", 1)
     cache.set("key", 2, version=2)
     other.set("key", 3)
     assert (cache.get("key"), cache.get("key", version=2), other.get("key")) == (1, 2, 3)
     assert cache.incr_version("key", 4) == 5
     assert (cache.get("key"), cache.get("key", version=5)) == (None, 1)
-    with Client(unharmed_cluster.addresses) as client:
+    with Client(cluster.addresses) as client:
         client.put("no cache", "stays")
         cache.clear()
         assert client.get("no cache").value == b"stays"
     assert (cache.get("key", version=2), other.get("key")) == (None, None)
 
 
-def test_threads_share_a_client(cache: KvbusCache, unharmed_cluster: LocalCluster) -> None:
+def test_threads_share_a_client(cache: KvbusCache, cluster: LocalCluster) -> None:
     # Django creates a backend per thread, and its development server creates a thread per request.
-    assert KvbusCache(unharmed_cluster.addresses, {})._values._client is cache._values._client
+    assert KvbusCache(cluster.addresses, {})._values._client is cache._values._client

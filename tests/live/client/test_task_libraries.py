@@ -22,7 +22,7 @@ from tests.live.client import celery_app
 from tests.live.local_cluster import local_cluster
 from tests.live.polling import wait_for
 
-KEYSPACES = '[keyspaces.default]\nmode = "ap"\n[keyspaces.jobs]\nmode = "cp"\nplacement = "one"\n'
+KEYSPACES = '[keyspaces.default]\nconflicts = "newest"\n[keyspaces.jobs]\nmode = "cp"\nplacement = "one"\n'
 RUNS = []
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from threading import Event, Thread
 from types import ModuleType
 
 import pytest
 
-from tests.live.local_cluster import LocalCluster
+from tests.live.local_cluster import LocalCluster, local_cluster
 
 pytest.importorskip("django")
 pytest.importorskip("flask_session")
@@ -26,6 +26,12 @@ VISITORS = 4
 PAUSE_SECONDS = 0.05
 Visit = Callable[[str], str]
 """Requests a page as one visitor and returns its text."""
+
+
+@pytest.fixture
+def cluster(tmp_path) -> Iterator[LocalCluster]:
+    with local_cluster(tmp_path / "cluster", mode="cp") as running:
+        yield running
 
 
 def django_shop(cluster: LocalCluster) -> Callable[[], Visit]:

@@ -21,6 +21,7 @@ RECIPES = "docs/guides/recipes.md"
 KEYSPACES = {
     "default": {"mode": "ap"},
     "bank": {"mode": "cp"},
+    "cache": {"mode": "cp"},
     "shop": {"mode": "cp", "placement": "tags"},
     "jobs": {"mode": "cp", "placement": "one"},
     "carts": {"typed": True},

@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.contrib import cachelib, django
 
-pytestmark = pytest.mark.kvbus(mode="sim", nodes=1)
+pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": "cp"})
 OPTIONS = {"ignore_outages": True, "deadline_ms": 1000}
 
 

@@ -3,6 +3,7 @@
 import contextlib
 from datetime import UTC, datetime, timedelta, timezone
 from random import Random
+from zoneinfo import ZoneInfo
 
 import pytest
 from apscheduler.job import Job
@@ -121,3 +122,12 @@ def test_reads_wait_for_one_deadline_and_never_end_the_scheduler(kvbus_cluster):
             store.get_due_jobs(NOW)
         assert store.get_next_run_time() <= datetime.now(UTC)
         assert kvbus_cluster.now() - started_at < 2.5 * store._client.deadline_ms / 1000
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_jobs_are_due_in_the_hour_that_repeats(kvbus_cluster, fold):
+    first = datetime(2037, 10, 25, 2, 10, tzinfo=ZoneInfo("Europe/Berlin"))
+    with started(kvbus_cluster, "one") as store:
+        store.add_job(job("first", first))
+        store.add_job(job("second", first.replace(fold=1)))
+        assert [each.id for each in store.get_due_jobs(first.replace(fold=fold))] == ["first", "second"][: fold + 1]

@@ -113,6 +113,15 @@ def test_nothing_changes_without_confirmation(world, file, monkeypatch):
     assert "switched keyspace" in kvbus("keyspace", "apply", file, input="y\n")
 
 
+@pytest.mark.parametrize(("conflicts", "is_refused"), [("", True), ('conflicts = "newest"', False)])
+def test_the_plan_of_a_switch_to_siblings_names_the_caches(monkeypatch, tmp_path, conflicts, is_refused):
+    connect_commands(monkeypatch, cluster("cp"))
+    (tmp_path / "ap.toml").write_text(f'[keyspaces.default]\nmode = "ap"\n{conflicts}')
+    plan = kvbus("keyspace", "apply", str(tmp_path / "ap.toml"), "--preview")
+    assert "from mode cp to mode ap" in plan
+    assert ("The cache backends and the Redis gateway refuse" in plan) is is_refused
+
+
 def test_a_switch_that_an_old_member_prevents_stops_the_whole_plan(monkeypatch, file):
     run_old_version(monkeypatch, "n3", features=("backup", "typed", "value_bytes"))
     world = connect_commands(monkeypatch, cluster("ap"))

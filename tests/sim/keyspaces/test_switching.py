@@ -9,6 +9,7 @@ import pytest
 from kvbus.cli.serve.console.key_view import key_view
 from kvbus.cli.status.survey import Survey
 from kvbus.contrib.expiring_values import ExpiringValues
+from kvbus.contrib.keyspace_check import KeyspaceCheck
 from kvbus.core.health.signals import MAX_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace, key_range, space_of
 from kvbus.core.typed.values import TypedValue
@@ -535,7 +536,7 @@ def test_cache_deletes_a_value_if_a_switch_to_ap_follows_its_read(monkeypatch):
     with world.client() as client:
         get = client.get
         monkeypatch.setattr(client, "get", lambda key: (get(key), switch(world))[0])
-        assert ExpiringValues(client, str).delete("key-1")
+        assert ExpiringValues(client, KeyspaceCheck(client), str).delete("key-1")
     assert b"key-1" not in read(world)
 
 
