@@ -15,6 +15,7 @@ from kvbus.system.shell_quoting import shell_word
 if TYPE_CHECKING:
     from kvbus.client import AsyncClient, Client
     from kvbus.config.schema import KeyspaceSection
+    from kvbus.local.store_folder import StoreFolder
 
 _DEFAULT_SETTINGS: Mapping[str, object] = {"mode": "cp", "placement": "tags"}
 _CHANGE_DEADLINE_MS = 15_000
@@ -25,7 +26,8 @@ class LocalStore:
 
     The constructor starts the node unless it is running. The node is restarted if it crashes, and stops when the last
     process has closed the store or has died. The directory is that of an ordinary local cluster, so commands work on it
-    with ``--dir``. A pickled copy of the store can open clients, but does not keep the node running.
+    with ``--dir``. A store that is never closed stays open until the program ends. A pickled copy of the store can open
+    clients, but does not keep the node running.
 
     Args:
         path: The directory. It is created if it is missing. Otherwise it must be empty, or hold a store.
@@ -76,7 +78,9 @@ class LocalStore:
         """
         from kvbus.client import Client
 
-        addresses = self._addresses()
+        folder = self._open_folder()
+        folder.revive()
+        addresses = self._addresses(folder)
         return Client(addresses, keyspace=keyspace, deadline_ms=deadline_ms, key=self.key, retry_writes=retry_writes)
 
     def async_client(
@@ -84,17 +88,22 @@ class LocalStore:
     ) -> AsyncClient:
         """Open an asyncio client. Close it before you close the store.
 
+        If the node has crashed, this call does not block. The client's operations wait for the restart instead.
+
         Args:
             keyspace: The keyspace of the operations that name none.
             deadline_ms: The timeout in milliseconds for operations that do not set one.
             retry_writes: Whether to repeat the operations of CP keyspaces until their outcome is known.
 
         Raises:
-            KvbusError: The node has crashed and cannot start again. The message has the last line of its log.
+            KvbusError: The node has crashed, and could not start again after an earlier call. The message has the last
+                line of its log.
         """
         from kvbus.client import AsyncClient
 
-        addresses = self._addresses()
+        folder = self._open_folder()
+        folder.revive_in_background()
+        addresses = self._addresses(folder)
         return AsyncClient(
             addresses, keyspace=keyspace, deadline_ms=deadline_ms, key=self.key, retry_writes=retry_writes
         )
@@ -113,11 +122,13 @@ class LocalStore:
     ) -> None:
         self.close()
 
-    def _addresses(self) -> list[str]:
+    def _open_folder(self) -> StoreFolder:
         if self._folder is None:
             raise RuntimeError("the store is closed; open a new LocalStore")
-        self._folder.revive()
-        addresses = [node.client for node in self._folder.nodes]
+        return self._folder
+
+    def _addresses(self, folder: StoreFolder) -> list[str]:
+        addresses = [node.client for node in folder.nodes]
         self.url = _url(addresses)
         return addresses
 

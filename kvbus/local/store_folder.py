@@ -13,10 +13,11 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from fcntl import LOCK_EX, LOCK_SH, flock
 from pathlib import Path
+from threading import Thread
 from time import monotonic, sleep
 from typing import cast
 
-from kvbus.errors import ConfigError
+from kvbus.errors import ConfigError, KvbusError
 from kvbus.local.folder import ClusterFolder, LocalNode, planned_node
 from kvbus.local.launch import READY_SECONDS, StartError, is_serving, readiness
 from kvbus.local.ports import PortBlock
@@ -32,6 +33,8 @@ _POLL_SECONDS = 0.01
 _PRIVATE_MODE = 0o700
 _EXIT_SECONDS = 5.0
 """A node whose directory was moved exits within this time."""
+_unclosed: dict[tuple[int, int], list[int]] = {}
+"""The descriptors that keep each store open after its object was collected, by the identity of its users' file."""
 
 
 class StoreFolder:
@@ -51,9 +54,11 @@ class StoreFolder:
     """
 
     def __init__(self, path: Path, new_keyspaces: Mapping[str, Mapping[str, object]]) -> None:
+        self._descriptors: list[int] = []
         self._path, self._cluster = path, ClusterFolder(path)
         self._keeper: subprocess.Popen[bytes] | None = None
-        self._descriptors: list[int] = []
+        self._reviver: Thread | None = None
+        self._revival_error: KvbusError | None = None
         self.nodes: list[LocalNode] = []
         try:
             make_folder(path)
@@ -65,7 +70,9 @@ class StoreFolder:
                 if not (is_running := self._is_serving(folder_lock)):
                     self._check_start(folder_lock)
                 has_users = is_held(USERS_FILE, folder_lock)
-                flock(self._open(USERS_FILE, os.O_RDONLY | os.O_CREAT, folder_lock), LOCK_SH)
+                flock(users := self._open(USERS_FILE, os.O_RDONLY | os.O_CREAT, folder_lock), LOCK_SH)
+                status = os.fstat(users)
+                self._identity = status.st_dev, status.st_ino
                 inherit_owners(path)
                 if not is_running:
                     self._start(folder_lock, new_keyspaces, has_users=has_users)
@@ -78,8 +85,13 @@ class StoreFolder:
             raise
 
     def __getstate__(self) -> dict[str, object]:
-        """Omit the descriptors and the child process, which mean nothing to another process."""
-        return {**vars(self), "_descriptors": [], "_keeper": None}
+        """Omit the descriptors, the child process and the thread, which mean nothing to another process."""
+        return {**vars(self), "_descriptors": [], "_keeper": None, "_reviver": None}
+
+    def __del__(self) -> None:
+        """Keep the store open, because its clients or its URL may still be in use. One set of descriptors does that."""
+        if self._descriptors and _unclosed.setdefault(self._identity, self._descriptors) is not self._descriptors:
+            self._close_descriptors()
 
     def revive(self) -> None:
         """Wait until a node that has crashed serves again, and update :attr:`nodes`.
@@ -87,7 +99,7 @@ class StoreFolder:
         Raises:
             KvbusError: The node cannot start.
         """
-        if (node := self._sole_node()) and node.pid is not None and not node.is_running():
+        if _has_crashed(node := self._sole_node()):
             # A command may be about to record that it has stopped the node.
             sleep(RESTART_SECONDS)
             with self._cluster.locked() as folder_lock:
@@ -96,6 +108,29 @@ class StoreFolder:
                     self._start(folder_lock, {}, has_users=True)
                     node = self._sole_node()
         self.nodes = [node] if node else self.nodes
+
+    def revive_in_background(self) -> None:
+        """Do the work of :meth:`revive` without waiting for a node that has crashed.
+
+        Raises:
+            KvbusError: The previous attempt has failed, and the node is still down.
+        """
+        error, self._revival_error = self._revival_error, None
+        if not _has_crashed(node := self._sole_node()):
+            self.nodes = [node] if node else self.nodes
+            return
+        if self._reviver is None or not self._reviver.is_alive():
+            reviver = Thread(target=self._try_to_revive, name="kvbus-store-reviver", daemon=True)
+            reviver.start()
+            self._reviver = reviver
+        if error is not None:
+            raise error
+
+    def _try_to_revive(self) -> None:
+        try:
+            self.revive()
+        except KvbusError as error:
+            self._revival_error = error
 
     def _sole_node(self) -> LocalNode | None:
         """Return the node, unless there are several, or the store that this process has opened is gone."""
@@ -109,6 +144,8 @@ class StoreFolder:
         """Stop using the store. If no other process uses it, wait until the keeper has stopped the node."""
         if not self._descriptors:
             return
+        if self._reviver is not None:
+            self._reviver.join()
         os.close(self._descriptors.pop())
         try:
             deadline = monotonic() + CLOSE_SECONDS
@@ -239,6 +276,10 @@ class StoreFolder:
             write_configs([node], mode=None, extra=None, environ=module_environment())
             self._cluster.write([node])
         return node
+
+
+def _has_crashed(node: LocalNode | None) -> bool:
+    return node is not None and node.pid is not None and not node.is_running()
 
 
 def _data_lock(node: LocalNode) -> str:

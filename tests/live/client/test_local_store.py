@@ -14,14 +14,17 @@ import sys
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
+from time import monotonic
 
 import pytest
 
 from kvbus import Client, ConfigError, KvbusError, LocalStore, Unauthorized
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.process import python_executable
+from kvbus.local.store_keeper import RESTART_SECONDS
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import poll, wait_for
+from tests.programs import output_of
 
 COUNTER = """
 import sys
@@ -29,6 +32,18 @@ from kvbus import LocalStore
 with LocalStore(sys.argv[1]) as store, store.client(deadline_ms=20_000) as client:
     for _ in range(int(sys.argv[2])):
         print(client.incr("count"), flush=True)
+"""
+CARELESS = """
+import gc, os, sys, time
+from kvbus import LocalStore
+files = []
+for _ in range(5):
+    with LocalStore(sys.argv[1]).client(deadline_ms=20_000) as client:
+        gc.collect()
+        time.sleep(0.2)
+        count = client.incr("count")
+    files.append(len(os.listdir("/dev/fd")))
+print(count, files[-1] - files[0])
 """
 
 
@@ -212,6 +227,40 @@ def test_node_that_cannot_restart_gives_the_reason_and_returns_when_it_can(folde
             store.client()
         config.write_text(text)
         assert client.incr("count") == 1
+
+
+def test_stores_that_are_never_closed_keep_the_node_running_and_share_their_files(folder):
+    assert output_of(sys.executable, "-c", CARELESS, str(folder)).split() == ["5", "0"]
+    wait_for(lambda: not node_of(folder).is_running(), seconds=30)
+
+
+def test_async_client_does_not_wait_for_a_restart(folder):
+    async def increment():
+        started_at = monotonic()
+        async with store.async_client(deadline_ms=60_000, retry_writes=True) as client:
+            assert monotonic() - started_at < RESTART_SECONDS
+            return await client.incr("count")
+
+    with LocalStore(folder) as store:
+        # Without its keeper, only the store itself can restart the node.
+        store._folder._keeper.kill()
+        node_of(folder).kill()
+        assert asyncio.run(increment()) == 1
+    assert not node_of(folder).is_running()
+
+
+def test_later_async_client_gives_the_reason_why_the_node_cannot_restart(folder):
+    async def open_clients():
+        for _ in range(300):
+            async with store.async_client():
+                await asyncio.sleep(0.1)
+
+    with LocalStore(folder) as store:
+        config = Path(node_of(folder).config)
+        config.write_text(f"{config.read_text()}[storage]\nengine = 'none'\n")
+        node_of(folder).kill()
+        with pytest.raises(KvbusError, match=r"the node has not started: .*engine"):
+            asyncio.run(open_clients())
 
 
 def test_store_whose_node_is_invisible_is_refused_and_left_untouched(folder, monkeypatch):
