@@ -16,8 +16,8 @@ from kvbus.client.collection.options import ACCEPTED_OPTIONS
 from kvbus.client.collection.prefixes import OpenedPrefixes
 from kvbus.client.failures import InvalidValue, Siblings
 from kvbus.client.replies import GetReply, ScanEntry
-from kvbus.client.values.hooks import Hidden
 from kvbus.client.values.json_codec import JsonCodec
+from kvbus.client.values.unknown_fields import StoredObject
 from kvbus.errors import BadRequest, Unsupported
 
 T = TypeVar("T")
@@ -131,16 +131,16 @@ class View(Generic[T]):
         pairs = cast("Iterable[tuple[Key, T]]", items.items() if isinstance(items, Mapping) else items)
         return [(self.keys.encode(key), self.encode(key, value)) for key, value in pairs]
 
-    def encode(self, key: Key, value: T, previous: Sequence[bytes] = ()) -> bytes:
+    def encode(self, key: Key, value: T) -> bytes:
         if value is None:
             raise InvalidValue(key, "None stands for a missing key, and was not stored; use delete to remove the key")
-        return self.codec.encode(key, value, previous)
+        return self.codec.encode(key, value)
 
     def decode(
-        self, key: Key, values: Sequence[bytes], ctx: bytes | None = None, hidden: list[Hidden] | None = None
+        self, key: Key, values: Sequence[bytes], ctx: bytes | None = None, objects: list[StoredObject] | None = None
     ) -> T | None:
         if len(values) < 2:
-            return self.codec.decode(key, values[0], hidden) if values else None
+            return self.codec.decode(key, values[0], objects) if values else None
         if self._merge is None:
             error = Siblings(values, ctx)
             # The client's own advice, to use modify(), does not hold for a collection.
@@ -149,7 +149,7 @@ class View(Generic[T]):
             )
             error.add_note(f"The key is {key!r}. Give the collection a merge function, or put a new value.")
             raise error
-        return self._merge([self.codec.decode(key, value) for value in values])
+        return self._merge([self.codec.decode(key, value, objects) for value in values])
 
     def item(self, entry: ScanEntry) -> Item[T]:
         key = self.keys.decode(entry.key)
@@ -226,10 +226,9 @@ class Modifier(Generic[T]):
         self._view, self._key, self._change = view, key, change
 
     def __call__(self, values: list[bytes]) -> bytes:
-        hidden: list[Hidden] = []
-        self.value = self._change(self._view.decode(self._key, values, hidden=hidden))
-        stored = self._view.encode(self._key, self.value, values)
-        return self._view.codec.keep_hidden(self.value, stored, hidden) if hidden else stored
+        objects: list[StoredObject] = []
+        self.value = self._change(self._view.decode(self._key, values, objects=objects))
+        return self._view.codec.keep_unknown(self.value, self._view.encode(self._key, self.value), objects)
 
 
 class TransactionWrites(Generic[T]):

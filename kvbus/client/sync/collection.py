@@ -104,6 +104,8 @@ class Collection(Generic[T]):
     def modify(self, key: Key, change: Callable[[T | None], T], **options: Unpack[WriteOptions]) -> T:
         """Replace a value with the result of ``change``, and return that result. See :meth:`Client.modify`.
 
+        Unlike :meth:`put`, it keeps the stored fields that the type does not know, except in a changed list.
+
         Args:
             key: The key.
             change: A function that receives the current value, or None if the key does not exist. It may run several

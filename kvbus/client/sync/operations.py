@@ -618,8 +618,7 @@ class BlockingOperations(DefaultOptions, ABC):
             hash_tag: Whether the first part of a key is its hash tag. With the placement ``tags``, the keys with the
                 same first part are then sorted, and one transaction can use them.
             merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``.
-            exact: Whether a put raises ``InvalidValue`` if the value would come back different, as an instance of a
-                subclass would, and warns if pydantic masks a secret. The type's own code may normalise the value.
+            exact: Whether a write raises ``InvalidValue`` unless the value reads back equal.
 
         Raises:
             ConfigError: The type needs pydantic, which is not installed.

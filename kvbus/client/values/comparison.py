@@ -6,43 +6,48 @@ and a class's own ``__eq__`` can overlook a field. Models and dataclasses are th
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from datetime import datetime
 from decimal import Decimal
-from enum import Enum, auto
+from enum import Enum
 from functools import cached_property
 from inspect import getattr_static
+from itertools import takewhile
 from math import isfinite, isnan
 from typing import Any, NamedTuple, cast
 
-from kvbus.client.values.schema import Node, Record, Schema
+from kvbus.client.values.schema import Node, Record, Schema, nodes
 
 _MISSING: Any = object()
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _ARRAYS = (list, tuple)
 _INCOMPARABLE = Exception
 """Two arrays have no truth value, a signalling NaN raises, and a class's own ``__eq__`` can raise anything."""
-_MASKS = ("**********", b"**********")
+_RULES = ("function", "strip_whitespace", "to_lower", "to_upper")
+"""The endings of the keys with which a schema or a config normalises a value."""
 
 
 class Cause(Enum):
-    """Why a part of a value comes back different.
+    """Why a part of a value comes back different. Each value is the remedy."""
 
-    ``OMITTED`` is a field that the JSON lacks. ``UNCOMPARED`` is a dataclass field with ``init=False`` and
-    ``compare=False``, such as the time of loading.
-    """
-
-    SECRET = auto()
-    CLASS = auto()
-    TYPE = auto()
-    FLOAT = auto()
-    BYTES = auto()
-    KEYS = auto()
-    ALIAS = auto()
-    OMITTED = auto()
-    UNCOMPARED = auto()
-    OTHER = auto()
+    SECRET = "give the secret a field_serializer that returns get_secret_value(), or declare it with exclude=True"
+    CLASS = "declare a discriminated union of the classes, in which a Literal field names each class"
+    TYPE = "declare its type, or convert it before the put"
+    FLOAT = "JSON has no infinity or NaN; use None, or set the model's ser_json_inf_nan"
+    BYTES = 'set ser_json_bytes="base64" and val_json_bytes="base64" in the pydantic config of the class'
+    KEYS = "declare the key and its type, as in dict[int, str], and use no two keys that have the same text in JSON"
+    ALIAS = "set validate_by_name=True in the model's config"
+    OMITTED = "make the model's serializer write it, or declare it with exclude=True"
+    SERIALIZER = "round it in a validator instead of a serializer, and mask it only for display"
+    VALIDATOR = (
+        "set validate_assignment=True in the model's config or normalise it before the put, and make its validators "
+        "leave a valid value unchanged"
+    )
+    DERIVED = (
+        "if it is derived, use a property, computed_field or dataclasses.replace; if it holds state, make it an "
+        "ordinary field that no hook or validator overwrites"
+    )
+    OTHER = "normalise it before the put, and make its validators and serializers leave a valid value unchanged"
 
 
 class Difference(NamedTuple):
@@ -50,14 +55,12 @@ class Difference(NamedTuple):
 
     Attributes:
         path: The way to the part, such as ``(".lines", "[2]", ".price")``.
-        field: The innermost model or dataclass of the original that contains the part, and the name of its field.
     """
 
     path: tuple[str, ...]
     cause: Cause
     original: object
     loaded: object
-    field: tuple[object, str] | None = None
 
 
 class Comparison:
@@ -72,7 +75,7 @@ class Comparison:
         self._schema, self._entered = schema, entered
 
     def differences(self, original: Any, loaded: Any) -> Sequence[Difference]:
-        """Return the parts of ``original`` that ``loaded`` does not have."""
+        """Return the parts in which ``loaded`` differs from ``original``."""
         kind: type[Any] = loaded.__class__
         if (kind in _SCALARS or self._schema.is_flat) and is_equal(original, loaded):
             return ()
@@ -102,15 +105,14 @@ class Comparison:
                 pass
         found: list[Difference] = []
         originals, loadeds = getattr(original, "__dict__", {}), getattr(loaded, "__dict__", {})
-        for name, field in record.fields.items():
+        for name, field in record.compared.items():
             old = originals[name] if name in originals else getattr(original, name, _MISSING)
             new = loadeds[name] if name in loadeds else getattr(loaded, name, _MISSING)
             if name in record.flat_fields and is_equal(old, new):
                 continue
             if (inner := self.differences(old, new)) and _is_stored(field, old):
-                inner = [each._replace(field=each.field or (original, name)) for each in inner]
-                found += _below(f".{name}", (_blame_field(each, name, field, loaded) for each in inner))
-        if extra := getattr(original, "__pydantic_extra__", None):
+                found += _below(f".{name}", (each._replace(cause=_blame(each, name, field, loaded)) for each in inner))
+        if (extra := getattr(original, "__pydantic_extra__", None)) is not None:
             found += self._of_mappings(extra, getattr(loaded, "__pydantic_extra__", None) or {})
         return found
 
@@ -118,17 +120,13 @@ class Comparison:
         if [*original] == [*loaded] and self._are_plainly_equal([*original.values()], [*loaded.values()]):
             return ()
         found: list[Difference] = []
-        unmatched = dict(loaded)
-        for key, old in original.items():
-            is_converted = self._schema.has_untyped_part and type(key) in _SCALARS and key not in loaded
-            new = unmatched.pop(json.dumps(key) if is_converted and type(key) is not str else key, _MISSING)
+        for key in {**original, **loaded}:
             if key in self._schema.excluded_keys:
                 continue
-            if new is _MISSING:
-                found.append(Difference((f"[{key!r}]",), Cause.KEYS, old, new))
-            elif inner := self.differences(old, new):
+            if key not in original or key not in loaded:
+                found.append(Difference((f"[{key!r}]",), Cause.KEYS if key in original else Cause.OTHER, key, key))
+            elif inner := self.differences(original[key], loaded[key]):
                 found += _below(f"[{key!r}]", inner)
-        # A key that only the loaded mapping has is the default of a ``TypedDict``, so nothing is lost.
         return found
 
     def _of_sequences(self, original: Collection[Any], loaded: Collection[Any]) -> Sequence[Difference]:
@@ -147,17 +145,14 @@ class Comparison:
             return ()
         # Each member is compared with its equal first, so that only members without one cost a search.
         unmatched = {member: member for member in loaded}
-        found: list[Difference] = []
         for old in original:
             for new in [unmatched[old]] if old in unmatched else unmatched:
-                inner = self.differences(old, new)
-                if all(each.cause is Cause.SECRET for each in inner):
-                    found += inner
+                if not self.differences(old, new):
                     del unmatched[new]
                     break
             else:
                 return [Difference((), Cause.OTHER, original, loaded)]
-        return [Difference((), Cause.OTHER, original, loaded)] if unmatched else found
+        return [Difference((), Cause.OTHER, original, loaded)] if unmatched else ()
 
     def _are_plainly_equal(self, originals: list[Any], loadeds: list[Any]) -> bool:
         """Compare scalars, or flat records of one class, without a Python call for each. False decides nothing."""
@@ -176,8 +171,7 @@ class Comparison:
         """Explain why two values that are not containers are unequal, unless nothing is lost."""
         cause = Cause.OTHER
         if hasattr(original, "get_secret_value"):
-            if getattr(loaded, "get_secret_value", lambda: loaded)() in _MASKS:
-                cause = Cause.SECRET
+            cause = Cause.SECRET
         elif _is_nan(original) and _is_nan(loaded):
             return ()
         elif isinstance(original, Enum) and type(original) in self._schema.enums and original.value == loaded:
@@ -190,7 +184,8 @@ class Comparison:
             if original.tzinfo and loaded.tzinfo and not original - loaded:
                 return ()
         elif type(original) is not type(loaded):
-            cause = Cause.TYPE
+            # JSON keeps None apart from other values, so only the type's own code can have exchanged them.
+            cause = Cause.OTHER if original is None or loaded is None else Cause.TYPE
         elif isinstance(original, bytes):
             cause = Cause.BYTES
         elif getattr_static(original, "__eq__") is vars(object)["__eq__"] and not isinstance(original, Enum | type):
@@ -218,18 +213,27 @@ def _below(step: str, differences: Iterable[Difference]) -> list[Difference]:
 
 def _is_stored(field: Node, value: object) -> bool:
     is_excluded = field.get("serialization_exclude_if")
-    return not (value is _MISSING or field.get("serialization_exclude") or (is_excluded and is_excluded(value)))
+    return not (value is _MISSING or (is_excluded and is_excluded(value)))
 
 
-def _blame_field(difference: Difference, name: str, field: Node, loaded: Any) -> Difference:
-    """Correct the cause of a difference if pydantic has not read the field of the record ``loaded`` at all."""
-    if difference.cause is Cause.SECRET:
-        return difference
-    if field.get("init") is False and difference.cause is Cause.OTHER and not loaded.__dataclass_fields__[name].compare:
-        return difference._replace(cause=Cause.UNCOMPARED)
-    if name not in getattr(loaded, "__pydantic_fields_set__", (name,)):
-        return difference._replace(cause=Cause.ALIAS if "validation_alias" in field else Cause.OMITTED)
-    return difference
+def _blame(difference: Difference, name: str, field: Node, loaded: Any) -> Cause:
+    """Return the cause of a difference in a field of the record ``loaded``, as far as the field's schema shows it."""
+    if not field:
+        return Cause.DERIVED
+    if name not in getattr(loaded, "__pydantic_fields_set__", (name,)) and difference.cause is not Cause.SECRET:
+        return Cause.ALIAS if "validation_alias" in field else Cause.OMITTED
+    if difference.cause not in (Cause.OTHER, Cause.DERIVED):
+        return difference.cause
+    # The code of a class inside the field has been examined with that class.
+    layers = [*takewhile(lambda each: "ref" not in each, nodes(field))]
+    if any(_is_own(each.get("serialization", {}).get("function")) for each in layers):
+        return Cause.SERIALIZER
+    settings = (key for each in (*layers, getattr(loaded, "model_config", {})) for key in each)
+    return Cause.VALIDATOR if any(key.endswith(_RULES) for key in settings) else Cause.DERIVED
+
+
+def _is_own(function: object) -> bool:
+    return function is not None and not str(getattr(function, "__module__", "")).startswith("pydantic.")
 
 
 def is_equal(original: object, loaded: object) -> bool:

@@ -12,72 +12,49 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from inspect import signature
-from itertools import repeat
 from typing import Any, cast
 
 from kvbus.client.values.comparison import is_equal
-from kvbus.client.values.schema import Node, Record, Schema
+from kvbus.client.values.schema import Node, Record, Schema, field_value
 
 
-def restore_fields(schema: Schema, loaded: Any, written: object, *, derives: bool = True) -> bool:
+def restore_fields(schema: Schema, loaded: Any, written: Any) -> bool:
     """Set those fields at any depth of ``loaded``, and return whether one has changed.
 
-    ``written`` is the parsed JSON from which the value was loaded. Its items are matched by their position. Without
-    ``derives``, the class's own code does not run, and every field is restored.
+    ``written`` is the parsed JSON from which the value was loaded. Its items are matched by their position.
     """
     if getattr(loaded, "__pydantic_root_model__", False):
-        return restore_fields(schema, loaded.root, written, derives=derives)
+        return restore_fields(schema, loaded.root, written)
     if written.__class__ is dict and (record := schema.record_of(loaded.__class__)):
-        return _restore_record(schema, record, loaded, cast("dict[str, object]", written), derives)
-    return sum(restore_fields(schema, item, part, derives=derives) for _, item, part in items_of(loaded, written)) > 0
+        return _restore_record(schema, record, loaded, written)
+    return sum(restore_fields(schema, item, part) for item, part in _items(loaded, written)) > 0
 
 
-def items_of(loaded: object, written: object) -> Iterable[tuple[object, object, object]]:
-    """Return the key, the value and the JSON of each item. The key is None if the item is matched by position."""
-    if isinstance(written, list) and isinstance(loaded, Sequence):
-        return zip(repeat(None), cast("Sequence[object]", loaded), cast("list[object]", written), strict=False)
-    if isinstance(written, dict) and isinstance(loaded, Mapping):
-        parts = cast("dict[str, object]", written)
+def _items(loaded: Any, written: Any) -> Iterable[tuple[object, object]]:
+    """Return each item of a container with its JSON."""
+    if written.__class__ is list and isinstance(loaded, Sequence):
+        return zip(cast("Sequence[object]", loaded), written, strict=False)
+    if written.__class__ is dict and isinstance(loaded, Mapping):
         # The keys of a ``TypedDict`` may come in another order. Other keys keep their order, but may be converted.
-        items = zip(cast("Mapping[Any, object]", loaded).items(), parts.values(), strict=False)
-        return ((key if key in parts else None, item, parts.get(key, in_order)) for (key, item), in_order in items)
+        items = zip(cast("Mapping[Any, object]", loaded).items(), written.values(), strict=False)
+        return ((item, written.get(key, in_order)) for (key, item), in_order in items)
     return ()
 
 
-def fields_filled_in_place(schema: Schema, spare: object, written: Mapping[str, object]) -> list[str]:
-    """Return the fields with ``init=False`` to which the hooks assign no other object. This spoils ``spare``."""
-    without_init = {
-        name: each for name, each in schema.records[spare.__class__].fields.items() if each.get("init") is False
-    }
-    defaults = {name: _default(field) for name, field in without_init.items()}
-    _set_fields(spare, defaults)
-    # A hook need not be able to run twice.
-    with suppress(Exception):
-        for hook in _hooks(spare, written):
-            hook(spare)
-    # A default that is the same object each time, such as 0, cannot be changed in place.
-    return [
-        name
-        for name, each in defaults.items()
-        if getattr(spare, name, None) is each is not _default(without_init[name])
-    ]
-
-
-def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mapping[str, object], derives: bool) -> bool:
+def _restore_record(schema: Schema, record: Record, loaded: Any, written: Mapping[str, object]) -> bool:
     without_init = {name: field for name, field in record.fields.items() if field.get("init") is False}
-    hooks = _hooks(loaded, written) if without_init and derives else []
+    hooks = _hooks(loaded, written) if without_init else []
     has_changed, stored = False, dict[str, object]()
     for name, field in record.fields.items():
         if name in without_init and name in written and not (hooks and _has_left_default(loaded, name, field)):
             # Earlier releases stored such a field without validating it. An invalid one keeps its default.
             with suppress(ValueError):
                 value = schema.load_field(field, json.dumps(written[name]))
-                restore_fields(schema, value, written[name], derives=derives)
+                restore_fields(schema, value, written[name])
                 if not is_equal(value, getattr(loaded, name, MISSING)):
                     stored[name] = value
         elif isinstance(written.get(name), list | dict):
-            part = getattr(loaded, "__dict__", {}).get(name) or getattr(loaded, name, None)
-            has_changed |= restore_fields(schema, part, written[name], derives=derives)
+            has_changed |= restore_fields(schema, field_value(loaded, name), written[name])
     _set_fields(loaded, stored)
     if hooks and (stored or has_changed):
         before = {name: getattr(loaded, name, MISSING) for name in record.fields}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from dataclasses import fields as dataclass_fields
 from operator import attrgetter
 from typing import Any, cast
 
@@ -13,7 +14,6 @@ Node = Mapping[str, Any]
 _RECORD_TYPES = ("model", "dataclass")
 _CLASS_TYPES = (*_RECORD_TYPES, "definition-ref", "call", "named-tuple")
 _FIELD_LISTS = ("model-fields", "dataclass-args", "typed-dict")
-HOOKS = ("post_init", "custom_init")
 NOT_SCHEMAS = ("default", "metadata", "serialization", "config", "expected")
 
 
@@ -22,12 +22,14 @@ class Record:
     """A pydantic model or a dataclass.
 
     Attributes:
-        fields: The schema of each field that an instance holds.
+        fields: The schema of each field that pydantic knows.
+        compared: The fields that must come back equal. The schema of one that pydantic does not know is empty.
         flat_fields: The fields that cannot hold a record, so that ``==`` finds every difference.
         flat_state: If all fields are flat, a function that returns the state of an instance for ``==``.
     """
 
     fields: Mapping[str, Node]
+    compared: Mapping[str, Node]
     flat_fields: frozenset[str]
     flat_state: Callable[[Any], object] | None
 
@@ -39,13 +41,11 @@ class Schema:
         records: The models and dataclasses that the type contains.
         is_flat: Whether the type contains no record, so that ``==`` finds every difference.
         enums: The enumerations that the type declares.
+        typed_dicts: The fields of each ``TypedDict`` in the type.
         excluded_keys: The keys that a ``TypedDict`` in the type does not store.
-        has_untyped_part: Whether the type accepts any JSON somewhere, as ``Any`` and a bare ``dict`` do.
         has_ambiguous_alias: Whether the alias of some field is the name of another field of the same class.
-        fields_without_init: The names of the dataclass fields with ``init=False``.
-        hooked_fields: The class and the name of each such field whose class has a ``__post_init__``.
+        has_field_without_init: Whether some dataclass has a field with ``init=False``.
         has_iterable: Whether some part has the type ``Iterable``.
-        has_hook: Whether some class has a ``__post_init__``, a ``model_post_init`` or its own ``__init__``.
     """
 
     def __init__(self, root: Node) -> None:
@@ -53,9 +53,8 @@ class Schema:
         self.is_flat = _is_flat(root)
         self.enums: set[type] = set()
         self.excluded_keys: set[str] = set()
-        self.fields_without_init: set[str] = set()
-        self.hooked_fields: set[tuple[type, str]] = set()
-        self.has_untyped_part = self.has_ambiguous_alias = self.has_iterable = self.has_hook = False
+        self.typed_dicts: list[Mapping[str, Node]] = []
+        self.has_ambiguous_alias = self.has_field_without_init = self.has_iterable = False
         self._definitions: list[Node] = root.get("definitions", [])
         self._validators: dict[int, Callable[[str], object]] = {}
         self._add(root)
@@ -80,23 +79,18 @@ class Schema:
     def _add(self, root: Node) -> None:
         for node in nodes(root):
             if node["type"] in _RECORD_TYPES:
-                fields = self.records.setdefault(node["cls"], _record(node)).fields
-                if node.get("post_init"):
-                    self.hooked_fields |= {(node["cls"], name) for name in fields if fields[name].get("init") is False}
-                self.has_hook |= any(map(node.get, HOOKS))
+                self.records.setdefault(node["cls"], _record(node))
             elif node["type"] == "enum":
                 self.enums.add(node["cls"])
             elif node["type"] == "generator":
                 self.has_iterable = True
-            elif node["type"] == "any":
-                self.has_untyped_part = True
             elif node["type"] in _FIELD_LISTS:
                 for name, field in (fields := _fields(node)).items():
-                    if field.get("init") is False:
-                        self.fields_without_init.add(name)
-                    self.has_ambiguous_alias |= any(alias != name and alias in fields for alias in _aliases(field))
-                    if node["type"] == "typed-dict" and field.get("serialization_exclude"):
-                        self.excluded_keys.add(name)
+                    self.has_field_without_init |= field.get("init") is False
+                    self.has_ambiguous_alias |= any(path[0] != name and path[0] in fields for path in aliases(field))
+                if node["type"] == "typed-dict":
+                    self.typed_dicts.append(fields)
+                    self.excluded_keys |= {name for name in fields if fields[name].get("serialization_exclude")}
 
 
 def nodes(part: object) -> Iterator[Node]:
@@ -124,11 +118,18 @@ def _record(node: Node) -> Record:
         fields: Mapping[str, Node] = {"root": inner}
     else:
         fields = next((_fields(each) for each in nodes(inner) if each["type"] in _FIELD_LISTS), dict[str, Node]())
-    flat_fields = frozenset(name for name, field in fields.items() if _is_flat(field))
-    if not fields or not _is_flat(inner) or node.get("config", {}).get("extra_fields_behavior") == "allow":
-        return Record(fields, flat_fields, None)
+    compared = {name: field for name, field in fields.items() if not field.get("serialization_exclude")}
+    for each in dataclass_fields(node["cls"]) if node["type"] == "dataclass" else ():
+        if not (each.init or each.compare):
+            compared.pop(each.name, None)
+        elif each.name not in fields and not each.name.startswith("_"):
+            # pydantic omits a field that has neither an argument nor a default.
+            compared[each.name] = {}
+    flat_fields = frozenset(name for name, field in compared.items() if _is_flat(field))
+    if not compared or not _is_flat(inner) or node.get("config", {}).get("extra_fields_behavior") == "allow":
+        return Record(fields, compared, flat_fields, None)
     # Reading a model's deprecated field as an attribute would warn.
-    return Record(fields, flat_fields, vars if node["type"] == "model" else attrgetter(*fields))
+    return Record(fields, compared, flat_fields, vars if node["type"] == "model" else attrgetter(*compared))
 
 
 def _fields(node: Node) -> Mapping[str, Node]:
@@ -137,9 +138,14 @@ def _fields(node: Node) -> Mapping[str, Node]:
     return cast("Mapping[str, Node]", node["fields"])
 
 
-def _aliases(field: Node) -> list[object]:
-    """Return the keys at which pydantic looks for a field. An alias is a key, a path, or a list of paths."""
+def aliases(field: Node) -> list[list[Any]]:
+    """Return the paths at which pydantic looks for a field. An alias is a key, a path, or a list of paths."""
     alias: str | list[Any] = field.get("validation_alias") or []
     if isinstance(alias, str):
-        return [alias]
-    return [path[0] for path in alias] if alias and isinstance(alias[0], list) else alias[:1]
+        return [[alias]]
+    return [alias] if alias and not isinstance(alias[0], list) else alias
+
+
+def field_value(record: object, name: str, default: object = None) -> Any:
+    """Return a field. Reading a deprecated one as an attribute would warn."""
+    return vars(record)[name] if name in getattr(record, "__dict__", ()) else getattr(record, name, default)

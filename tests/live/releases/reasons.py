@@ -40,13 +40,7 @@ _SINCE_0_8 = [
         _ACCEPTED,
         "Version 0.8 refused cursors and reversed listings that 0.7 accepted.",
     ),
-    Reason(
-        "model: (outdated total|sorted list|clamped number|stripped text|rounded number|uncompared field),",
-        _REFUSED,
-        _ACCEPTED,
-        "Version 0.8 refused values that only the model's own code changes.",
-    ),
-    Reason("model: outdated derived", ".*is_admin=True", ".*is_admin=False", "Version 0.8 read an outdated field."),
+    Reason("model: uncompared field,", _REFUSED, _ACCEPTED, "Version 0.8 compared a field that its class does not."),
 ]
 _SINCE_0_7 = [
     Reason("", "raises (AttributeError|NameError)", "", "The call is new."),
@@ -66,7 +60,6 @@ _SINCE_0_7 = [
         _REFUSED,
         "The value came back different.",
     ),
-    Reason("model: secret,", _ACCEPTED, ".* and warns$", "The secret is lost."),
     Reason("model: field without init,", ".*count=0", ".*count=3", "The field was lost."),
     Reason(
         "kvbus scan one: -o json$", ".*kvbus-result", "(?!.*kvbus-result)", "The results of transact need --internal."
@@ -89,7 +82,15 @@ _SINCE_0_9 = [
     Reason("cancelled waiters", "none is served", "some are served", "Each cancelled waiter undid its write."),
     Reason("restart of the only owner", "several fail", "all succeed", "The witness kept the lead of Raft groups."),
 ]
-_SINCE_0_10 = [Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap")]
+_SINCE_0_10 = [
+    Break(
+        "model: (plain JSON|secret|outdated|sorted list|clamped number|stripped text|rounded number)",
+        _ACCEPTED,
+        _REFUSED,
+        "A put stores a value only if it reads back equal",
+    ),
+    Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap"),
+]
 
 REASONS = {
     "2453fcea": _SINCE_0_7 + _SINCE_BOTH + _SINCE_0_10,

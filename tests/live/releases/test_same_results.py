@@ -77,7 +77,6 @@ def test_the_table_finds_the_breaks_of_version_0_8(results):
     broken = unexplained("2453fcea", results("2453fcea", "2453fcea"), results("7a5964f4", "7a5964f4"))
     assert broken.keys() >= {
         "model: outdated derived fields, alone",
-        "model: outdated total, alone",
         'plain.page(reverse=True, cursor="uu8HJAACcGxhaW4vYw")',
         "one: collection.page(reverse=None)",
     }

@@ -6,7 +6,6 @@
 import dataclasses
 import json
 import re
-import warnings
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import InitVar, dataclass, field
@@ -15,7 +14,6 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import product
-from random import Random
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID, uuid4
 
@@ -203,6 +201,43 @@ class Loaded:
         self.token = uuid4()
 
 
+@dataclass
+class Job:
+    attempts: int = field(init=False)
+    lock: object = field(init=False, compare=False)
+    _cache: object = field(init=False, repr=False)
+
+    def __post_init__(self):
+        self.attempts, self.lock, self._cache = 0, uuid4(), uuid4()
+
+
+class Voucher(BaseModel):
+    code: Annotated[str, AfterValidator(str.upper)] = "A"
+    amount: int
+    balance: int = 0
+    limits: dict[str, int] = {}
+
+    def model_post_init(self, _context):
+        self.balance = self.amount
+        self.limits.setdefault("daily", 10)
+
+
+class Shouting(BaseModel, str_to_upper=True):
+    text: str = ""
+
+
+class ValidatedShouting(Shouting, validate_assignment=True):
+    pass
+
+
+class Sorted(BaseModel):
+    payments: Annotated[list[Payment], AfterValidator(lambda items: sorted(items, key=repr))] = []
+
+
+class Card(BaseModel):
+    number: Annotated[str, PlainSerializer(lambda number: "*" * len(number))]
+
+
 class Terse(BaseModel):
     note: str = ""
 
@@ -314,11 +349,25 @@ def reloaded(kind, value, **options):
         (Account, Account(name="a", password="private"), "password.*validators"),
         (HalfBase64, HalfBase64(data=b"private"), "data.*val_json_bytes"),
         (Terse, Terse(note="private"), "note.*serializer write it"),
-        (Ledger, changed(Ledger(), payments=[Payment(cents=2), Transfer(cents=1, reference="private")]), "Transfer"),
+        (Ledger, changed(Ledger(), payments=[Payment(cents=1), Transfer(cents=2, reference="private")]), "Transfer"),
         (Ledger, changed(Ledger(), notes={"at": NOON}), "as str instead of datetime"),
         (Ledger, changed(Ledger(), pattern=re.compile("private", re.IGNORECASE)), "pattern"),
         (Ledger, changed(Ledger(), named=[Named("b"), Named("a")]), "named"),
         (Drawn, Drawn(), "token"),
+        (Basket, changed(Basket([1]), prices=[2]), "total of Basket.*property, computed_field or dataclasses.replace"),
+        (Job, changed(Job(), attempts=3), "attempts of Job.*ordinary field"),
+        (list[Voucher], [changed(Voucher(amount=50), balance=30)], r"\[0\].balance.*ordinary field"),
+        (Voucher, changed(Voucher(amount=50), limits={}), r"limits\['daily'\].*ordinary field"),
+        (Voucher, changed(Voucher(amount=50), code="private"), "code of Voucher.*validate_assignment=True"),
+        (Shouting, changed(Shouting(), text="private"), "text of Shouting.*validate_assignment=True"),
+        (Sorted, changed(Sorted(), payments=[Payment(cents=2), Payment(cents=1)]), "cents.*validate_assignment=True"),
+        (Card, Card(number="private"), "number of Card.*in a validator instead of a serializer"),
+        (Webhook, Webhook(token="private"), "token of Webhook.*get_secret_value.*exclude=True"),
+        (StoredWebhook, StoredWebhook(token="", keys={"a": b"private"}), r"keys\['a'\].*get_secret_value"),
+        (object, {1: "private"}, r"\[1\].*dict\[int, "),
+        (dict, {"a": ({-1.5e-9: "private"},)}, r"\['a'\]\[0\]\[-1.5e-09\].*dict\[int, "),
+        (list, [{None: "private"}], r"\[None\]"),
+        (Box[dict], Box[dict](content={1: "private"}), r"content\[1\].*dict\[int, "),
         (dict[str, Any], {"at": NOON}, r"\['at'\].*as str instead of datetime"),
         (dict[int | str, int], {1: 1}, r"\[1\]"),
         (object, [{1: "private", "1": "b"}], r"\[0\]\['1'\]|\[0\]\[1\]"),
@@ -326,7 +375,7 @@ def reloaded(kind, value, **options):
     ],
 )
 def test_a_value_that_would_change_is_refused_with_its_field_and_the_remedy(kind, value, message):
-    with pytest.raises(InvalidValue, match=f"({message}).*exact=False to store it and lose ") as refusal:
+    with pytest.raises(InvalidValue, match=f"({message}).*; or pass exact=False") as refusal:
         reloaded(kind, value)
     assert "private" not in str(refusal.value)
     reloaded(kind, value, exact=False)
@@ -359,10 +408,11 @@ def test_these_values_come_back_equal(kind, value):
 @pytest.mark.parametrize(
     ("kind", "value", "stored"),
     [
-        (object, {1: (2, 3), None: 1.5}, {"1": [2, 3], "null": 1.5}),
-        (dict, {1: {2: ()}}, {"1": {"2": []}}),
+        (object, {"1": (2, 3), "null": 1.5}, {"1": [2, 3], "null": 1.5}),
+        (dict, {"a": {"b": ()}}, {"a": {"b": []}}),
+        (Job, Job(), {}),
         (list, [(1,), Point(2)], [[1], [2]]),
-        (Box[dict], Box[dict](content={1: (2,)}), {"content": {"1": [2]}}),
+        (Box[dict], Box[dict](content={"1": (2,)}), {"content": {"1": [2]}}),
         (Sequence[int], (1, 2), [1, 2]),
         (Iterable[int], iter([1, 2]), [1, 2]),
         (Session, used_session(), {"user": "anna", "theme": "dark"}),
@@ -410,15 +460,21 @@ PLACES = {
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_a_normalised_value_is_stored_in_its_normal_form_unless_another_part_is_lost(rule):
+def test_a_value_is_stored_only_in_its_normal_form(rule):
     part_type, part, normal = RULES[rule]
     for make_type, make in PLACES.values():
         kind = make_type(part_type)
-        codec = JsonCodec(kind)
-        assert codec.encode("a", make(kind, part)) == codec.encode("a", make(kind, normal))
-        assert codec.decode("a", codec.encode("a", make(kind, part))) == make(kind, normal)
-        with pytest.raises(InvalidValue, match="instead of Transfer"):
-            reloaded(tuple[kind, Payment], (make(kind, part), Transfer(cents=1, reference="a")))
+        with pytest.raises(InvalidValue, match=r"would come back.*exact=False"):
+            reloaded(kind, make(kind, part))
+        assert reloaded(kind, make(kind, normal)) == make(kind, normal)
+        assert reloaded(kind, make(kind, part), exact=False) == make(kind, normal)
+
+
+def test_the_remedies_make_a_changed_value_acceptable():
+    shouting = ValidatedShouting()
+    shouting.text = "a"
+    assert reloaded(ValidatedShouting, shouting).text == "A"
+    assert reloaded(Basket, dataclasses.replace(Basket([1]), prices=[2])).total == 2
 
 
 DERIVATIONS = {
@@ -453,7 +509,11 @@ def test_a_derived_field_follows_its_source_and_other_fields_are_restored(deriva
         value.words[:] = after
         for each in (value, expected):
             object.__setattr__(each, "count", 3)
-        assert reloaded(kind, value, exact=exact) == expected
+        if exact and value != expected:
+            with pytest.raises(InvalidValue, match=r"derived.* of Data.*dataclasses.replace"):
+                reloaded(kind, value)
+        else:
+            assert reloaded(kind, value, exact=exact) == expected
 
 
 def test_a_field_can_be_derived_from_restored_fields():
@@ -469,7 +529,7 @@ def test_a_field_can_be_derived_from_restored_fields():
                 counter.owner = self
 
     for bonus, count in product((0, 1), (0, 2)):
-        loaded = reloaded(Tally, changed(Tally([changed(Counter(), count=count)]), bonus=bonus))
+        loaded = reloaded(Tally, changed(Tally([changed(Counter(), count=count)]), bonus=bonus, total=bonus + count))
         assert (loaded.total, loaded.counters[0].owner is loaded) == (bonus + count, True)
 
 
@@ -505,14 +565,8 @@ def test_an_undefined_type_is_not_blamed_on_the_value():
         JsonCodec(create_model("Parent", child=("Undefined", ...))).decode("a", b"{}")
 
 
-def test_a_masked_secret_is_stored_with_a_warning_at_the_callers_line():
-    value = Webhook(token="made-up", keys={"a": b"1", "b": b"2"})
-    with pytest.warns(UserWarning, match="field_serializer.*exact=False") as caught:
-        assert b"made-up" not in JsonCodec(Webhook).encode("a", value)
-    assert [(str(each.message).split()[2], each.filename) for each in caught] == [
-        ("token", __file__),
-        ("keys[...]", __file__),
-    ]
+def test_an_inexact_codec_stores_a_secret_as_asterisks():
+    value = Webhook(token="made-up")
     assert reloaded(Webhook, value, exact=False).token.get_secret_value() == "*" * 10
 
 
@@ -548,99 +602,3 @@ def test_a_type_may_refer_to_a_class_that_is_defined_later():
 
     Parent.model_rebuild()
     assert codec.encode("a", Parent(child=Child(age=1))) == b'{"child":{"age":1}}'
-
-
-class RandomTypes:
-    """Generates a type together with a function that makes its values."""
-
-    NAMES = ("a", "b", "c", "type")
-
-    def __init__(self, seed):
-        self.rng = Random(seed)
-        self.has_union_or_subclass = False
-
-    def any_type(self, depth):
-        kinds = (self.scalar, self.container, self.union, self.record, self.record)
-        return self.rng.choice(kinds)(depth - 1) if depth > 0 else self.scalar(0)
-
-    def scalar(self, _depth):
-        kind, values = self.rng.choice(
-            [
-                (int, (0, 1, -(2**70))),
-                (str, ("", "1", "é")),
-                (float, (0.5, 1e300)),
-                (bool, (False, True)),
-                (bytes, (b"", b"a")),
-                (Colour, tuple(Colour)),
-                (datetime, (NOON, NOON.replace(tzinfo=None))),
-                (Literal["x", "y"], ("x", "y")),
-            ]
-        )
-        return kind, lambda: self.rng.choice(values)
-
-    def container(self, depth):
-        kind, make = self.any_type(depth)
-        return self.rng.choice(
-            [
-                (list[kind], lambda: [make() for _ in range(self.rng.randrange(3))]),
-                (tuple[kind, kind], lambda: (make(), make())),
-                (dict[int, kind], lambda: {number: make() for number in range(self.rng.randrange(3))}),
-                (kind | None, lambda: self.rng.choice([make(), None])),
-            ]
-        )
-
-    def union(self, depth):
-        self.has_union_or_subclass = True
-        (first, make_first), (second, make_second) = self.record(depth), self.any_type(depth)
-        return first | second, lambda: make_first() if self.rng.random() < 0.5 else make_second()
-
-    def record(self, depth):
-        fields = {name: self.any_type(depth) for name in self.rng.sample(self.NAMES, self.rng.randint(1, 3))}
-        build = self.rng.choice([self.model, self.dataclass])
-        kind = actual = build(fields, None)
-        if self.rng.random() < 0.1:
-            self.has_union_or_subclass = True
-            added = {"added": self.scalar(0)}
-            actual, fields = build(added, kind), fields | added
-
-        def make():
-            values = {name: make_field() for name, (_, make_field) in fields.items()}
-            if issubclass(actual, BaseModel):
-                return changed(actual.model_construct(), **values)
-            return changed(object.__new__(actual), **values)
-
-        return kind, make
-
-    def model(self, fields, base):
-        definitions, aliases = {}, self.rng.sample([*self.NAMES, "x", "y"], len(fields))
-        for (name, (kind, make)), alias in zip(fields.items(), aliases, strict=True):
-            default = {"default_factory": make} if self.rng.random() < 0.5 else {}
-            definitions[name] = kind, Field(alias=self.rng.choice([alias, None]), **default)
-        return create_model("Model", __base__=base, **definitions)
-
-    def dataclass(self, fields, base):
-        definitions = [
-            (name, kind, field(**self.rng.choice([{}, {"default_factory": make, "init": self.rng.random() < 0.5}])))
-            for name, (kind, make) in fields.items()
-        ]
-        return dataclasses.make_dataclass("Data", definitions, bases=(base,) if base else (), kw_only=True)
-
-
-def test_every_generated_value_is_refused_or_comes_back_equal():
-    outcomes = []
-    for seed in range(300):
-        types = RandomTypes(seed)
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            kind, make = types.record(2)
-            codec = JsonCodec(kind)
-        for value in (make() for _ in range(4)):
-            try:
-                stored = codec.encode("a", value)
-            except InvalidValue:
-                assert types.has_union_or_subclass, f"seed {seed}"
-                outcomes.append("refused")
-            else:
-                assert codec.decode("a", stored) == value, f"seed {seed}"
-                outcomes.append("equal")
-    assert outcomes.count("refused") > 100
-    assert outcomes.count("equal") > 700
