@@ -155,7 +155,12 @@ def _run_on_new_cluster(
         addresses = [node.client for node in cluster.nodes.values()]
         async with AsyncClient(addresses, keyspace="cp-locks", deadline_ms=5000) as client:
             # The first writes wait for the elections of the new cluster.
-            await client.put_many({f"warm-up/{number}": b"" for number in range(100)}, ttl_ms=1000, deadline_ms=30_000)
+            await client.put_many(
+                {f"warm-up/{number}": b"" for number in range(100)},
+                ttl_ms=1000,
+                deadline_ms=30_000,
+                raise_on_error=False,
+            )
             run = _Run(cluster, Load(client, addresses, report["rate"], ttl_ms), report, result)
             try:
                 async with asyncio.TaskGroup() as tasks:

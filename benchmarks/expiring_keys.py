@@ -118,7 +118,9 @@ async def _measure(addresses: list[str], mode: Mode, load: _Load) -> list[Sample
         nodes = [await stack.enter_async_context(AsyncClient(each, routing="direct")) for each in addresses]
         clients = [await stack.enter_async_context(AsyncClient(addresses)) for _ in range(load.clients)]
         # The first writes wait for the elections of the new cluster.
-        await clients[0].put_many({f"warm-up/{number}": b"" for number in range(100)}, deadline_ms=30_000)
+        await clients[0].put_many(
+            {f"warm-up/{number}": b"" for number in range(100)}, deadline_ms=30_000, raise_on_error=False
+        )
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         began, samples = monotonic(), list[Sample]()
         for number, client in enumerate(clients):

@@ -148,7 +148,7 @@ def _stale(cluster: TemporaryCluster, numbers: Sequence[int]) -> bool:
         with cluster.client(name, deadline_ms=60_000) as client:
             for first in range(0, len(numbers), 1000):
                 chosen = numbers[first : first + 1000]
-                replies = client.get_many(map(key_of, chosen), r=1)
+                replies = client.get_many(map(key_of, chosen), r=1, raise_on_error=False)
                 if [each.values for each in replies if isinstance(each, GetReply)] != [
                     [value_of(at, 2)] for at in chosen
                 ]:

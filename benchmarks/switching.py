@@ -77,7 +77,7 @@ def _measure(cluster: TemporaryCluster, mode: str, keys: int, bounds: Bounds) ->
     print(f"to {mode.upper()}: {report['keys']:,} keys in {report['seconds']:.1f} s")
     print(f"  the slowest put took {slowest_seconds:.2f} s, and a node with its worker needed {node_mib} MiB")
     with cluster.cluster_client() as reader:
-        replies = zip(reader.get_many(list(written)), written.values(), strict=True)
+        replies = zip(reader.get_many(list(written), raise_on_error=False), written.values(), strict=True)
     lost = sum(isinstance(reply, ClientError) or reply.values != [value] for reply, value in replies)
     bounds.check("failed writes", load.failures.total(), 0)
     bounds.check("lost writes", lost, 0)

@@ -25,7 +25,7 @@ Source: PROTOCOL.md, "Error codes".
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self
 
 _KEPT_CHARACTERS = 2000
@@ -96,10 +96,15 @@ class ClientError(KvbusError):
         definite: True if nothing was applied and nothing will be, or False if the outcome is unknown. None selects the
             default of the error class.
         details: The additional fields of the protocol's error map, such as ``required``, ``alive`` and ``cause``.
+
+    Attributes:
+        results: If a batch or a pipeline has raised the error, the reply or the error of each of its operations.
+            ``definite`` then describes only the operations that failed.
     """
 
     code: ClassVar[str] = "internal"
     definite_by_default: ClassVar[bool] = True
+    results: Sequence[object] = ()
 
     def __init__(
         self, message: str, *, definite: bool | None = None, details: Mapping[str, object] | None = None

@@ -97,5 +97,5 @@ def _describe(outcome, revisions):
         return [each.values for each in outcome.reads]
     # A revision is replaced by the order of its first appearance on the key.
     revision = outcome.rev and revisions.setdefault(outcome.rev, len(revisions) + 1)
-    ttls = sum(each is not None for each in getattr(outcome, "ttls_ms", ()))
+    ttls = sum(each is not None for each in getattr(outcome, "lives", ()))
     return sorted(getattr(outcome, "values", ())), revision, ttls, outcome.degraded

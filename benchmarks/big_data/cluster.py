@@ -148,7 +148,8 @@ class _Events:
         with self._cluster.client(_VICTIM, keyspace=data.keyspace) as client:
             while batch := numbers[-_CHECKED_KEYS:]:
                 keys = [data.key(number) for number in batch]
-                replies = client.get_many(keys, r=1) if data.keyspace == "ap" else client.get_many(keys, stale=True)
+                is_ap = data.keyspace == "ap"
+                replies = client.get_many(keys, raise_on_error=False, r=1 if is_ap else None, stale=not is_ap)
                 for number, reply in zip(batch, replies, strict=True):
                     if isinstance(reply, ClientError) or reply.values != data.values(number, is_changed=True):
                         return False

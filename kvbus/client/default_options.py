@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import cast
 
 from kvbus.client.api.options import RequestParams
-from kvbus.client.collection.prefixes import OpenedPrefixes
 
 
 class DefaultOptions:
@@ -31,10 +29,6 @@ class DefaultOptions:
     @deadline_ms.setter
     def deadline_ms(self, value: int) -> None:
         self._set_in_subclass("deadline_ms", value)
-
-    @cached_property
-    def _opened_prefixes(self) -> OpenedPrefixes:
-        return OpenedPrefixes()
 
     def _own_or_default(self, name: str) -> object:
         return vars(self)[name] if name in vars(self) else getattr(self._defaults, name)

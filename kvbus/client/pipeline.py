@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack, cast
-from weakref import ref
 
 from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import TrackedReplies, UnreadErrors
+from kvbus.client.api.batch_errors import raise_batch_error
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     CasOptions,
@@ -27,17 +26,16 @@ R = TypeVar("R")
 
 
 class _Piped(Operation):
-    """An operation in a pipeline. After the pipeline has run, only its ticket refers to it."""
+    """An operation in a pipeline."""
 
-    __slots__ = ("__weakref__", "caller")
+    __slots__ = ("caller",)
 
 
 class Ticket(Generic[R]):
     """A handle for the result of a pipelined operation, which is available after the ``with`` block exits."""
 
-    def __init__(self, operation: Operation, replies: TrackedReplies) -> None:
+    def __init__(self, operation: Operation) -> None:
         self._operation = operation
-        self._replies = replies
 
     def result(self) -> R:
         """Return the operation's reply.
@@ -50,7 +48,6 @@ class Ticket(Generic[R]):
         if outcome is None:
             raise RuntimeError("nothing was sent yet; ask for the result after the pipeline's block")
         if isinstance(outcome, ClientError):
-            self._replies.error = None
             raise outcome
         return cast("R", outcome)
 
@@ -66,20 +63,12 @@ class Pipeline:
     """
 
     def __init__(
-        self,
-        defaults: RequestParams,
-        run: Callable[[Sequence[Operation]], list[Outcome]],
-        raise_on_error: bool | None,
-        unread: UnreadErrors,
+        self, defaults: RequestParams, run: Callable[[Sequence[Operation]], list[Outcome]], raise_on_error: bool | None
     ) -> None:
         self._defaults = defaults
         self._run = run
         self._raise_on_error = raise_on_error
-        self._unread = unread
         self._operations: list[_Piped] = []
-        # Every ticket refers to this object, so it is finalized when the last ticket is discarded. If an operation
-        # failed and the caller never read an error, the finalizer reports the failure.
-        self._replies = TrackedReplies()
 
     def put(
         self, key: Text, value: Value, *, ctx: bytes | None = None, **options: Unpack[WriteOptions]
@@ -147,21 +136,11 @@ class Pipeline:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         operations, self._operations = self._operations, []
-        replies, self._replies = self._replies, TrackedReplies()
-        if kind is not None or not operations:
-            return
-        self._run(operations)
-        if self._raise_on_error is False:
-            return
-        failures = [(each.outcome, ref(each)) for each in operations if isinstance(each.outcome, ClientError)]
-        operations.clear()
-        for failure, ticket in failures:
-            if self._raise_on_error or ticket() is None:
-                raise failure
-        if failures:
-            replies.track(failures[0][0], self._unread)
+        if kind is None and operations:
+            self._run(operations)
+            raise_batch_error(operations, self._raise_on_error)
 
     def _add(self, operation: _Piped) -> Ticket[Any]:
         operation.caller = self
         self._operations.append(operation)
-        return Ticket(operation, self._replies)
+        return Ticket(operation)

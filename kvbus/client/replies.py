@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import repeat
-from typing import NamedTuple, TypeVar, cast
-from warnings import warn
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar, cast
 
 from kvbus.client.failures import Siblings
 from kvbus.core.operations import OPERATIONS
@@ -15,12 +14,16 @@ from kvbus.errors import BadRequest, ClientError, Conflict, Overloaded, error_fr
 from kvbus.wire.typed_fields import from_collection
 
 Fields = Mapping[str, object]
+WITH_TTL = ("with_ttl", True)
+"""The option of a read that requests TTLs. Its reply omits them if no value expires."""
 _DEFAULT_RETRY_MS = 20
 _SHAPES = {name: spec.reply for name, spec in OPERATIONS.items()}
 
 
 class PutReply(NamedTuple):
     """The acknowledgement of a write or a deletion.
+
+    A deletion succeeds whether or not the key exists, so using its reply as a condition raises ``TypeError``.
 
     Attributes:
         ctx: The causal context that records the write. Pass it to the next put of the same key.
@@ -62,9 +65,12 @@ class UpdateReply(NamedTuple):
     receipt: Fields | None = None
     rev: int | None = None
 
+    def __bool__(self) -> NoReturn:
+        raise TypeError("the reply of add(), remove() or set_fields() is no condition; test its added or removed")
+
 
 class GetReply(NamedTuple):
-    """The result of reading a key.
+    """The result of reading a key. It is true if the key exists.
 
     Attributes:
         values: The key's values. The list is empty if the key does not exist and has several items if the key has
@@ -84,11 +90,7 @@ class GetReply(NamedTuple):
     explain: Fields | None = None
 
     def __bool__(self) -> bool:
-        """Return True, as every tuple with fields does, but warn if the key does not exist."""
-        if not (self.values or self.typed_value):
-            advice = "test reply.value is not None, or use exists() or a collection"
-            warn(f"the reply of get() is true even though the key does not exist; {advice}", stacklevel=2)
-        return True
+        return bool(self.values or self.typed_value)
 
     @property
     def rev(self) -> int | None:
@@ -97,16 +99,14 @@ class GetReply(NamedTuple):
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """The remaining TTL of each value in ms, or None for a value without a TTL. It requires ``with_ttl=True``.
-
-        Without that option, every item is None.
-        """
-        return getattr(self, "lives", None) or [None] * len(self.values)
+        """The remaining TTL of each value in ms, or None for a value without a TTL. It needs ``with_ttl=True``."""
+        return _requested_ttls(self) or [None] * len(self.values)
 
     @property
     def ttl_ms(self) -> int | None:
-        """The remaining TTL of ``value`` in ms. It is None if there is no value or TTL, or ``with_ttl`` was not set."""
-        return self.ttls_ms[0] if self.value is not None else None
+        """The remaining TTL of ``value`` in ms, or None if there is no value or TTL. It needs ``with_ttl=True``."""
+        ttls_ms = self.ttls_ms
+        return None if self.value is None else ttls_ms[0]
 
     @property
     def value(self) -> bytes | None:
@@ -135,6 +135,19 @@ class RevisedPut(PutReply):
 
     def __repr__(self) -> str:
         return f"{super().__repr__()[:-1]}, rev={self.rev})"
+
+
+class DeleteReply(PutReply):
+    """The acknowledgement of a deletion, which does not show whether the key existed."""
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("the reply of a deletion does not show whether the key existed; in a CP keyspace, use pop()")
+
+
+class RevisedDelete(RevisedPut):
+    """The acknowledgement of a deletion in a CP keyspace."""
+
+    __bool__ = vars(DeleteReply)["__bool__"]
 
 
 class RevisedGet(GetReply):
@@ -176,9 +189,8 @@ class HoldsCollection:
 
     @property
     def ttl_ms(self) -> int | None:
-        """The key's remaining TTL in ms. It is None if there is no TTL, or ``with_ttl`` was not set."""
-        ttls: list[int | None] = getattr(self, "lives", None) or [None]
-        return ttls[0]
+        """The key's remaining TTL in ms, or None if it has no TTL. It needs ``with_ttl=True``."""
+        return (_requested_ttls(self) or [None])[0]
 
     def __repr__(self) -> str:
         return f"{super().__repr__()[:-1]}, typed_value={self.collection})"
@@ -188,22 +200,31 @@ class CollectionGet(HoldsCollection, GetReply):
     """A read reply for a set or a map."""
 
 
-class DeletedCount(int):
-    """The number of keys that ``delete_prefix`` has deleted.
+class KeyCount(int):
+    """The number of keys that a collection's ``count`` has found.
 
     Attributes:
-        degraded: Whether too few replicas responded to the scan or to a deletion, so that keys may remain.
+        degraded: Whether keys may have been missed because too few replicas responded.
     """
 
     degraded: bool = False
 
+    def __new__(cls, number: int = 0, degraded: bool = False) -> Self:
+        count = super().__new__(cls, number)
+        count.degraded = degraded
+        return count
+
+
+class DeletedCount(KeyCount):
+    """The number of keys that ``delete_prefix`` or ``clear`` has deleted. If it is ``degraded``, keys may remain."""
+
 
 class ScanEntry(NamedTuple):
-    """One key returned by a scan.
+    """One key returned by a scan. An attribute that the scan has not requested raises ``TypeError``.
 
     Attributes:
         key: The key.
-        values: The key's values. The list is empty unless ``with_values`` was set.
+        values: The key's values. They need ``with_values=True``. Otherwise, unpacking the entry gives an empty list.
         degraded: Whether this entry's page may be incomplete because too few replicas responded.
     """
 
@@ -212,26 +233,27 @@ class ScanEntry(NamedTuple):
     degraded: bool = False
 
     @property
-    def rev(self) -> int | None:
-        """The key's revision, for use with ``cas``. It is None unless ``with_rev`` was set."""
-        return getattr(self, "revision", None)
+    def rev(self) -> int:
+        """The key's revision, for use with ``cas``. It needs ``with_rev=True``."""
+        revision: int | None = getattr(self, "revision", None)
+        if revision is None:
+            raise TypeError("the scan has not read the revisions; pass with_rev=True")
+        return revision
 
     @property
     def ttls_ms(self) -> list[int | None]:
-        """The remaining TTL of each value in ms, or None for a value without a TTL. It requires ``with_ttl=True``.
-
-        Without that option, every item is None.
-        """
-        return getattr(self, "lives", None) or [None] * len(self.values)
+        """The remaining TTL of each value in ms, or None for a value without a TTL. It needs ``with_ttl=True``."""
+        return _requested_ttls(self) or [None] * len(self.values)
 
     @property
     def ttl_ms(self) -> int | None:
-        """The remaining TTL of ``value`` in ms. It is None if there is no value or TTL, or ``with_ttl`` was not set."""
-        return self.ttls_ms[0] if self.value is not None else None
+        """The remaining TTL of ``value`` in ms, or None if there is no value or TTL. It needs ``with_ttl=True``."""
+        ttls_ms = self.ttls_ms
+        return None if self.value is None else ttls_ms[0]
 
     @property
     def value(self) -> bytes | None:
-        """The key's only value, or None if ``with_values`` was not set.
+        """The key's only value. It needs ``with_values=True``.
 
         Raises:
             Siblings: The key has several values. A scan returns no context, so use ``modify`` to merge them.
@@ -242,8 +264,22 @@ class ScanEntry(NamedTuple):
 
     @property
     def typed_value(self) -> TypedValue:
-        """The key's value of any type. It is false if ``with_values`` was not set."""
+        """The key's value of any type. It needs ``with_values=True``."""
         return TypedValue(self.value)
+
+
+class KeyEntry(ScanEntry):
+    """An entry of a scan without values."""
+
+    __slots__ = ()
+
+
+def _refuse_values(_: KeyEntry) -> NoReturn:
+    raise TypeError("the scan has not read the values; pass with_values=True")
+
+
+# The tuple keeps its empty list for unpacking. Type checkers do not let a subclass replace the field's attribute.
+cast("Any", KeyEntry).values = property(_refuse_values)
 
 
 class CollectionEntry(HoldsCollection, ScanEntry):
@@ -254,6 +290,25 @@ class ExpiringEntry(ScanEntry):
     """A scan entry with remaining TTLs, which are stored outside the tuple as in :class:`RevisedPut`."""
 
     lives: list[int | None]
+
+
+def _requested_ttls(read: object) -> list[int | None]:
+    ttls_ms: list[int | None] | None = getattr(read, "lives", None)
+    if ttls_ms is None:
+        raise TypeError(
+            "the TTL was not read; pass with_ttl=True to get() or get_many(), or with_ttl=True and with_values=True to "
+            "scan(); inside transact(), use the transaction's ttl_ms()"
+        )
+    return ttls_ms
+
+
+def as_deletion(outcome: Outcome) -> Outcome:
+    """Return the outcome of a write whose operation has deleted its key."""
+    if isinstance(outcome, RevisedPut):
+        deletion = RevisedDelete(*outcome)
+        deletion.revision = outcome.revision
+        return deletion
+    return DeleteReply(*outcome) if isinstance(outcome, PutReply) else outcome
 
 
 def revised_entry(key: bytes, reply: GetReply) -> ScanEntry:
@@ -334,7 +389,7 @@ def plain_outcome(values: list[bytes] | None, token: bytes | int) -> PutReply | 
     return revised
 
 
-def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome]:
+def outcomes(kind: str, count: int, packed: bool, reply: Fields, *, with_ttl: bool = False) -> list[Outcome]:
     """Return the outcomes of the ``count`` operations in a frame, in order.
 
     ``packed`` is true for a batch (``mget`` or ``mput``) and false for a single operation. ``reply`` is the decoded
@@ -351,7 +406,7 @@ def outcomes(kind: str, count: int, packed: bool, reply: Fields) -> list[Outcome
     if shape in ("values", "version"):
         results = _read_outcomes(count, packed, reply) if shape == "values" else _write_outcomes(count, packed, reply)
         results = _with_revisions(results, packed, reply) if "rev" in reply or "revs" in reply else results
-        results = _with_ttls(results, packed, reply) if "ttls_ms" in reply else results
+        results = _with_ttls(results, packed, reply) if with_ttl else results
         if "any_type" in reply:
             return [with_collection(each, CollectionGet) if isinstance(each, GetReply) else each for each in results]
         return results
@@ -429,11 +484,12 @@ def _with_revisions(results: list[Outcome], packed: bool, reply: Fields) -> list
 
 def _with_ttls(results: list[Outcome], packed: bool, reply: Fields) -> list[Outcome]:
     """Attach the remaining TTLs to each read reply."""
-    columns = _column(reply, "ttls_ms", len(results)) if packed else [reply.get("ttls_ms")]
+    has_column = packed and "ttls_ms" in reply
+    columns = _column(reply, "ttls_ms", len(results)) if has_column else [reply.get("ttls_ms")] * len(results)
     for index, (outcome, ttls_ms) in enumerate(zip(results, columns, strict=True)):
-        if isinstance(outcome, GetReply) and type(ttls_ms) is list:
+        if isinstance(outcome, GetReply):
             result = outcome if isinstance(outcome, RevisedGet) else ExpiringGet(*outcome)
-            cast("ExpiringGet", result).lives = cast("list[int | None]", ttls_ms)
+            cast("ExpiringGet", result).lives = cast("list[int | None]", ttls_ms or [])
             results[index] = result
     if "expires_at_ms" in reply:
         expiries = _column(reply, "expires_at_ms", len(results)) if packed else [reply["expires_at_ms"]]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """The result of one checker.
+    """The result of one checker. It is true if it has ``passed``.
 
     Attributes:
         checker: The name of the checker.
@@ -30,3 +30,6 @@ class Verdict:
     def passed(self) -> bool:
         """Whether the checker reached a decision and found no violation."""
         return self.ok is True
+
+    def __bool__(self) -> bool:
+        return self.passed

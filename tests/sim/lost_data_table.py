@@ -73,7 +73,7 @@ class Cluster:
         """Return the acknowledged keys that the cluster reports as absent, or its refusal."""
         with self.world.client(self.bystander, deadline_ms=1000) as client:
             try:
-                replies = client.get_many(self.acknowledged)
+                replies = client.get_many(self.acknowledged, raise_on_error=False)
             except NoQuorum as error:
                 return error
         if refusals := [reply for reply in replies if isinstance(reply, NoQuorum)]:

@@ -16,6 +16,7 @@ from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import (
     DeadlineOption,
     LevelOption,
+    named_keyspace,
 )
 from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
 from kvbus.core.capabilities import keyspace_capabilities
@@ -32,7 +33,12 @@ def dump(
     ks: Annotated[
         str | None,
         typer.Option(
-            "--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE
+            "--ks",
+            "--keyspace",
+            metavar="KEYSPACE",
+            help="Keyspace to export.",
+            show_default=DEFAULT_KEYSPACE,
+            callback=named_keyspace,
         ),
     ] = None,
     all_keyspaces: Annotated[

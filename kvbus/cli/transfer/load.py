@@ -27,6 +27,7 @@ from kvbus.cli.options import (
     TtlOption,
     WritePrimariesOption,
     WriteQuorumOption,
+    named_keyspace,
 )
 from kvbus.cli.output import (
     EXIT_ERROR,
@@ -79,7 +80,13 @@ def load(
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
         str | None,
-        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace for records that do not name one."),
+        typer.Option(
+            "--ks",
+            "--keyspace",
+            metavar="KEYSPACE",
+            help="Keyspace for records that do not name one.",
+            callback=named_keyspace,
+        ),
     ] = None,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,

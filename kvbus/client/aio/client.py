@@ -31,12 +31,12 @@ from kvbus.client.aio.lock import AsyncLock, AsyncSemaphore
 from kvbus.client.aio.reader_thread import ReaderThread
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
-from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, UnreadErrors, is_unreachable
+from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, is_unreachable
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
-from kvbus.client.api.modify import Merge
+from kvbus.client.api.modify import Check, Merge
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     CasOptions,
@@ -50,6 +50,7 @@ from kvbus.client.api.options import (
     WriteOptions,
     default_params,
 )
+from kvbus.client.api.own_writes import OwnWrites, running_functions
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
@@ -108,7 +109,7 @@ class AsyncClient(DefaultOptions):
         settings = self._client_settings = ClientSettings.from_arguments(locals())
         self._defaults = default_params(keyspace, deadline_ms)
         self._caller = Caller(
-            BatchOperation, self._defaults, UnreadErrors(), WaitQueues(), monotonic, random, retry_writes=retry_writes
+            BatchOperation, self._defaults, WaitQueues(), monotonic, random, retry_writes=retry_writes
         )
         addresses = parse_addresses(addresses)
         self._make_machine = partial(new_machine, addresses, settings, os.urandom, frame_keys=self._frame_keys)
@@ -164,8 +165,6 @@ class AsyncClient(DefaultOptions):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
-        if kind is None:
-            self._caller.unread.raise_error()
 
     @property
     def degraded_writes(self) -> int:
@@ -316,8 +315,9 @@ class AsyncClient(DefaultOptions):
         while True:
             result, error = None, None
             try:
-                returned = fn(AsyncTransaction(loop.attempt, self._perform))
-                result = cast("T", await returned if isawaitable(returned) else returned)
+                with loop.attempt.own_writes:
+                    returned = fn(AsyncTransaction(loop.attempt, self._perform))
+                    result = cast("T", await returned if isawaitable(returned) else returned)
             except Exception as raised:
                 error = raised
             reject_lazy_result(result)
@@ -326,12 +326,12 @@ class AsyncClient(DefaultOptions):
 
     @overload
     def get_many(
-        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True] | None = None, **options: Unpack[GetOptions]
     ) -> ReplyFuture[list[GetReply]]: ...
 
     @overload
     def get_many(
-        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[GetOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False], **options: Unpack[GetOptions]
     ) -> ReplyFuture[list[GetReply | ClientError]]: ...
 
     @overload
@@ -348,12 +348,12 @@ class AsyncClient(DefaultOptions):
 
     @overload
     def put_many(
-        self, /, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, /, items: Items, *, raise_on_error: Literal[True] | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply]]: ...
 
     @overload
     def put_many(
-        self, /, items: Items, *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
+        self, /, items: Items, *, raise_on_error: Literal[False], **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply | ClientError]]: ...
 
     @overload
@@ -370,12 +370,12 @@ class AsyncClient(DefaultOptions):
 
     @overload
     def delete_many(
-        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[True] | None = None, **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply]]: ...
 
     @overload
     def delete_many(
-        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
+        self, /, keys: Iterable[Text], *, raise_on_error: Literal[False], **options: Unpack[WriteOptions]
     ) -> ReplyFuture[list[PutReply | ClientError]]: ...
 
     @overload
@@ -406,6 +406,11 @@ class AsyncClient(DefaultOptions):
         return await self._perform(procedures.modify(self._caller, key, merge, options))
 
     @starts_at_once(_can_use)
+    async def pop(self, key: Text, *, check: Check | None = None, **options: Unpack[TransactOptions]) -> bytes | None:
+        """Atomically read and delete ``key`` (CP keyspaces only). See :meth:`Client.pop`."""
+        return await self._perform(procedures.pop(self._caller, key, check, options))
+
+    @starts_at_once(_can_use)
     async def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``. See :meth:`Client.touch`."""
         return await self._perform(procedures.touch(self._caller, key, ttl_ms, options))
@@ -420,6 +425,7 @@ class AsyncClient(DefaultOptions):
         hash_tag: bool = False,
         merge: Callable[[list[T]], T] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> AsyncCollection[T]: ...
 
     @overload
@@ -432,6 +438,7 @@ class AsyncClient(DefaultOptions):
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> AsyncCollection[Any]: ...
 
     def collection(
@@ -443,11 +450,10 @@ class AsyncClient(DefaultOptions):
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> AsyncCollection[Any]:
         """Return a typed view of the keys under ``prefix``. See :meth:`Client.collection`."""
-        view = View(
-            prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact, self._opened_prefixes
-        )
+        view = View(self._defaults, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix)
         return AsyncCollection(self, view)
 
     def scan(
@@ -649,6 +655,8 @@ class AsyncClient(DefaultOptions):
         future: ReplyFuture[Any] = ReplyFuture(loop=loop)
         operation.future = future
         operation.caller = asyncio.current_task(loop) or loop
+        if running_functions.get():
+            OwnWrites.record(self._caller, [operation])
         full = self._call_order.submit(operation)
         if not self._flush_scheduled:
             self._schedule_flush(loop)
@@ -667,6 +675,7 @@ class AsyncClient(DefaultOptions):
         caller = asyncio.current_task(loop) or loop
         for operation in operations:
             operation.caller = caller
+        OwnWrites.record(self._caller, operations)
         chunks = [operations[start : start + CHUNK] for start in range(0, len(operations), CHUNK)]
         futures = [shared_future(loop, chunk) for chunk in chunks]
         call_order, later = self._call_order, operations[CHUNK:]

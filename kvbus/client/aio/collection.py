@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
 
 from kvbus.client.aio.mirror import AsyncMirror
-from kvbus.client.api.options import ReadOptions, TouchOptions, WriteOptions
+from kvbus.client.api.options import ReadOptions, TouchOptions, TransactOptions, WriteOptions
 from kvbus.client.api.scan import AsyncEntries
 from kvbus.client.api.transactions import AsyncTransaction
 from kvbus.client.collection.keys import Key, Part
@@ -22,12 +22,11 @@ from kvbus.client.collection.view import (
     NewItems,
     OnInvalid,
     Page,
+    Popped,
     TransactionWrites,
     View,
-    skipped_errors,
 )
-from kvbus.client.failures import InvalidValue, Siblings
-from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.client.replies import DeletedCount, KeyCount, PutReply, ScanEntry
 from kvbus.errors import Unsupported
 
 if TYPE_CHECKING:
@@ -80,6 +79,12 @@ class AsyncCollection(Generic[T]):
         replies: list[PutReply] = await self._client.delete_many(map(self._stored, keys), raise_on_error=True, **passed)
         return replies
 
+    async def pop(self, key: Key, **options: Unpack[TransactOptions]) -> T | None:
+        """See :meth:`Collection.pop`."""
+        popped = Popped(self._view, key)
+        stored = await self._client.pop(self._stored(key), check=popped, **self._view.options("pop", options))
+        return None if stored is None else popped.value
+
     async def touch(self, key: Key, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """See :meth:`Collection.touch`."""
         return await self._client.touch(self._stored(key), ttl_ms, **self._view.options("touch", options))
@@ -116,11 +121,11 @@ class AsyncCollection(Generic[T]):
         limit: int | None = None,
         on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[Item[T]]:
+    ) -> AsyncResults[Item[T]]:
         """See :meth:`Collection.items`. Use ``async for``."""
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(with_values=True, **listing.scan_arguments(self._view.options("items", options)))
-        return _Results(entries, listing, listing.item)
+        return AsyncResults(entries, listing, listing.item)
 
     def __aiter__(self) -> AsyncIterator[Item[T]]:
         return self.items()
@@ -135,11 +140,11 @@ class AsyncCollection(Generic[T]):
         limit: int | None = None,
         on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
-    ) -> AsyncIterator[Key]:
+    ) -> AsyncResults[Key]:
         """See :meth:`Collection.keys`. Use ``async for``."""
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(**listing.scan_arguments(self._view.options("keys", options)))
-        return _Results(entries, listing, listing.key)
+        return AsyncResults(entries, listing, listing.key)
 
     async def count(
         self,
@@ -148,7 +153,7 @@ class AsyncCollection(Generic[T]):
         start: Key | None = None,
         end: Key | None = None,
         **options: Unpack[ReadOptions],
-    ) -> int:
+    ) -> KeyCount:
         """See :meth:`Collection.count`."""
         return await self._perform(Listing(self._view, parts, start, end).count(self._view.options("count", options)))
 
@@ -167,12 +172,14 @@ class AsyncCollection(Generic[T]):
         self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", **options: Any
     ) -> AsyncItemChanges[T]:
         """See :meth:`Collection.watch`."""
-        decoder = ChangeDecoder(self._view, parts, skipped_errors(on_invalid))
+        decoder = ChangeDecoder(self._view, parts, on_invalid)
         return AsyncItemChanges(self._client.watch(decoder.prefix, **self._view.options("watch", options)), decoder)
 
-    def mirror(self, parts: tuple[Part, ...] = (), *, wait_for_cluster: bool = False) -> AsyncMirror[T]:
+    def mirror(
+        self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", wait_for_cluster: bool = False
+    ) -> AsyncMirror[T]:
         """See :meth:`Collection.mirror`. Use ``async with``."""
-        decoder = ChangeDecoder(self._view, parts, (InvalidValue, Siblings))
+        decoder = ChangeDecoder(self._view, parts, on_invalid)
         options = self._view.options("watch", {"beat_s": BEAT_SECONDS, "wait_for_cluster": wait_for_cluster})
         return AsyncMirror(lambda: self._client.watch(decoder.prefix, **options), decoder)
 
@@ -203,11 +210,16 @@ class AsyncCollection(Generic[T]):
             result = await call(self._client)
 
 
-class _Results(AsyncIterator[R]):
+class AsyncResults(AsyncIterator[R]):
     """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
 
     def __init__(self, entries: AsyncEntries, listing: Listing[Any], convert: Callable[[ScanEntry], R | None]) -> None:
         self._entries, self._listing, self._convert = entries, listing, convert
+
+    @property
+    def degraded(self) -> bool:
+        """Whether keys may be missing from the pages so far, because too few replicas responded."""
+        return self._entries.degraded
 
     async def __anext__(self) -> R:
         while not self._listing.is_complete:

@@ -19,28 +19,6 @@ T = TypeVar("T")
 Owner = TypeVar("Owner")
 
 
-class _CallFuture(ReplyFuture[T]):
-    """The future of a method call. Awaiting it suspends the task on a separate helper future.
-
-    The event loop keeps the future that woke a task alive until the task next yields. Without the helper, the loop
-    would therefore keep the call's result alive too. Unread errors in a batch result are reported when the result is
-    garbage-collected, so that report would be late.
-    """
-
-    __slots__ = ()
-
-    def __await__(self) -> Generator[Any, None, T]:
-        if not self.done():
-            completed: asyncio.Future[None] = self.get_loop().create_future()
-            self.add_done_callback(partial(_complete, completed))
-            try:
-                yield from completed
-            except asyncio.CancelledError:
-                self.cancel()
-                raise
-        return self.result()
-
-
 class _Started(Coroutine[Any, Any, T]):
     """A coroutine that is already waiting for ``awaited``, wrapped so that a task can take it over."""
 
@@ -112,7 +90,7 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def _start(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> ReplyFuture[T]:
-    future: _CallFuture[T] = _CallFuture(loop=loop)
+    future: ReplyFuture[T] = ReplyFuture(loop=loop)
     try:
         awaited = coroutine.send(None)
     except StopIteration as end:
@@ -137,8 +115,3 @@ def _copy_outcome(future: asyncio.Future[T], task: asyncio.Task[T]) -> None:
         future.set_result(task.result())
     else:
         future.set_exception(error)
-
-
-def _complete(completed: asyncio.Future[None], _: object) -> None:
-    if not completed.done():
-        completed.set_result(None)

@@ -69,6 +69,7 @@ class FutureOperation(Operation):
         """Resolve the future, unless the caller has cancelled it."""
         try:
             if isinstance(outcome, ClientError):
+                self.outcome = outcome
                 self.future.set_exception(outcome)
             else:
                 self.future.set_result(outcome)

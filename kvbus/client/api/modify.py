@@ -1,4 +1,4 @@
-"""The read-modify-write loop behind ``modify``, which retries when another writer intervenes."""
+"""The read-modify-write loop behind ``modify`` and ``pop``, which retries when another writer intervenes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from kvbus.client.api.options import (
     NO_OPTIONS,
     READ_OPTIONS,
+    TRANSACT_OPTIONS,
     WRITE_OPTIONS,
     Options,
     RequestParams,
@@ -15,13 +16,13 @@ from kvbus.client.api.options import (
 )
 from kvbus.client.api.requests import CallerOptions, OperationFactory, Request, Text
 from kvbus.client.failures import Siblings, Unreachable
-from kvbus.client.replies import ExpiringGet, GetReply, Outcome, PutReply
+from kvbus.client.replies import WITH_TTL, ExpiringGet, GetReply, Outcome, PutReply
 from kvbus.errors import BadRequest, ClientError, Conflict, TooManySiblings, Unsupported
 from kvbus.rejections import rejected_field
 
 Merge = Callable[[list[bytes]], Text]
+Check = Callable[[bytes], object]
 
-_WITH_TTL = (("with_ttl", True),)
 _QUORUM_OPTIONS = ("w", "pw")
 """The options that are dropped from a ``cas``, because a CP keyspace always writes to a majority.
 
@@ -88,12 +89,15 @@ class Modification:
     ``random`` returns numbers from 0 to 1.
     """
 
+    call = "modify"
+    _options = WRITE_OPTIONS
+
     def __init__(
         self, defaults: RequestParams, key: object, merge: Merge, options: CallerOptions, random: Callable[[], float]
     ) -> None:
-        self._write_params = resolve_params(defaults, options, WRITE_OPTIONS, "modify")
+        self._write_params = resolve_params(defaults, options, self._options, self.call)
         shared = {name: options.get(name) for name in ("cl", "deadline_ms", "keyspace")}
-        self._read_params = resolve_params(defaults, shared, READ_OPTIONS, "modify")
+        self._read_params = resolve_params(defaults, shared, READ_OPTIONS, self.call)
         self._keeps_ttl = options.get("ttl_ms") is None
         self._key = to_bytes(key, "key")
         self.key_id = self._write_params.keyspace, self._key
@@ -109,7 +113,7 @@ class Modification:
         # The node's refusal of the last write, and whether that write named a revision. A new read shows whether a
         # switch of modes has caused the refusal.
         self._refused: tuple[Unsupported, bool] | None = None
-        self._value = b""
+        self._value: bytes | None = None
         self._attempts = 0
         self._waited = 0.0
         self._attempt_started: float = 0.0
@@ -127,8 +131,8 @@ class Modification:
         """
         if not has_turn:
             raise Conflict(
-                "earlier calls of modify on this key through the same client used up the deadline, and nothing was"
-                " written; give it a longer deadline_ms, or change more in one call"
+                f"earlier calls of {self.call} on this key through the same client used up the deadline, and nothing"
+                " was written; give it a longer deadline_ms, or change more in one call"
             )
         self._waited = self._attempt_started = waited
 
@@ -139,7 +143,7 @@ class Modification:
         step_ms = max(1, deadline_ms // _DEADLINE_STEPS)
         left_ms = deadline_ms - int(self._waited * 1000) // step_ms * step_ms
         if read_reply is None:
-            read_params = self._read_params.with_fields(_WITH_TTL if self._keeps_ttl else ())
+            read_params = self._read_params.with_fields((WITH_TTL,) if self._keeps_ttl else ())
             return factory("get", read_params._replace(deadline_ms=left_ms), self._key, None, None)
         self._merge_seconds = now - self._read_at
         exact = _exact_expiry(read_reply) if self._keeps_ttl and self._can_keep_expiry else NO_OPTIONS
@@ -173,7 +177,7 @@ class Modification:
                 raise Unreachable("the deadline passed while the key was read, and nothing was written")
             self._read_at = now
             self.ctx = outcome.ctx
-            self._read_reply, self._value = outcome, to_bytes(self._merge(outcome.values), "the result of merge")
+            self._read_reply, self._value = outcome, self._new_value(outcome)
         elif isinstance(outcome, Conflict | TooManySiblings):
             self._schedule_retry(outcome)
         elif isinstance(outcome, BadRequest) and self._read_reply is None and self._keeps_ttl:
@@ -184,9 +188,12 @@ class Modification:
             # remaining TTL instead.
             self._can_keep_expiry = False
         elif isinstance(outcome, Unsupported):
-            self._on_unsupported(Unsupported(f"in modify, {outcome.message}", details=outcome.details))
+            self._on_unsupported(Unsupported(f"in {self.call}, {outcome.message}", details=outcome.details))
         elif isinstance(outcome, ClientError):
             raise outcome
+
+    def _new_value(self, read: GetReply) -> bytes | None:
+        return to_bytes(self._merge(read.values), "the result of merge")
 
     def _on_unsupported(self, error: Unsupported) -> None:
         """Read again after a refused write, because the keyspace may have been switched to the other mode."""
@@ -225,3 +232,32 @@ class Modification:
         self._waited += self.pause
         self._attempt_started = self._waited
         self._read_reply = None
+
+
+class Removal(Modification):
+    """The state of one ``pop`` call, which deletes the key at the revision at which it has read ``value``."""
+
+    call = "pop"
+    _options = TRANSACT_OPTIONS
+    value: bytes
+
+    def __init__(
+        self,
+        defaults: RequestParams,
+        key: object,
+        check: Check | None,
+        options: CallerOptions,
+        random: Callable[[], float],
+    ) -> None:
+        super().__init__(defaults, key, keep_value, options, random)
+        self._check, self._keeps_ttl = check, False
+
+    def _new_value(self, read: GetReply) -> None:
+        if read.rev is None:
+            raise Unsupported(
+                f"pop needs a CP keyspace, because two callers could get the same value in {self.key_id[0]!r}; pass "
+                "the name of a CP keyspace as keyspace="
+            )
+        self.value = keep_value(read.values)
+        if self._check is not None:
+            self._check(self.value)

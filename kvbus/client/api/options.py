@@ -188,13 +188,18 @@ def resolve_params(
 
     Raises:
         TypeError: The operation does not accept an option, or an option has the wrong type.
+        ValueError: The keyspace's name is empty.
         UnicodeEncodeError: A string cannot be encoded as UTF-8.
         BadRequest: A number is outside the range that a request can carry.
     """
     if not allowed.issuperset(options):
         name = next(name for name in options if name not in allowed)
         raise TypeError(f"{operation}() takes no option {name!r}; it takes {', '.join(sorted(allowed))}")
-    keyspace = options.get("keyspace") or defaults.keyspace
+    keyspace = options.get("keyspace")
+    if keyspace is None:
+        keyspace = defaults.keyspace
+    elif keyspace == "":
+        raise ValueError("keyspace is empty; name a keyspace, or omit the argument to use the default one")
     deadline_ms = options.get("deadline_ms")
     if deadline_ms is None:
         deadline_ms = defaults.deadline_ms

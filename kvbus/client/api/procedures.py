@@ -18,10 +18,10 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 from kvbus.client.api import requests
-from kvbus.client.api.batch_errors import UnreadErrors
+from kvbus.client.api.batch_errors import raise_batch_error
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.lock_waiters import WaitQueues, Wakeup
-from kvbus.client.api.modify import Absent, Merge, Modification, keep_value
+from kvbus.client.api.modify import Absent, Check, Merge, Modification, Removal, keep_value
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     DELETE_OPTIONS,
@@ -32,11 +32,12 @@ from kvbus.client.api.options import (
     resolve_params,
     to_bytes,
 )
+from kvbus.client.api.own_writes import OwnWrites
 from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, OperationFactory, Text
 from kvbus.client.api.scan import Scan
 from kvbus.client.failures import Siblings
-from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, ScanEntry, revised_entry
-from kvbus.errors import ClientError, UnknownOp, Unsupported, WrongType
+from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, revised_entry
+from kvbus.errors import ClientError, Conflict, UnknownOp, Unsupported, WrongType
 
 T = TypeVar("T")
 
@@ -70,7 +71,6 @@ class Caller(NamedTuple):
 
     factory: OperationFactory[Operation]
     defaults: RequestParams
-    unread: UnreadErrors
     wait_queues: WaitQueues
     clock: Callable[[], float]
     random: Callable[[], float]
@@ -86,19 +86,19 @@ class Caller(NamedTuple):
 def get_many(
     caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[GetReply | ClientError]]:
-    return _batch(caller, requests.gets(caller.factory, caller.defaults, keys, options), raise_on_error)
+    return _batch(requests.gets(caller.factory, caller.defaults, keys, options), raise_on_error)
 
 
 def put_many(
     caller: Caller, items: Items, raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[PutReply | ClientError]]:
-    return _batch(caller, requests.puts(caller.factory, caller.defaults, items, options), raise_on_error)
+    return _batch(requests.puts(caller.factory, caller.defaults, items, options), raise_on_error)
 
 
 def delete_many(
     caller: Caller, keys: Iterable[Text], raise_on_error: bool | None, options: CallerOptions
 ) -> Procedure[list[PutReply | ClientError]]:
-    return _batch(caller, requests.deletes(caller.factory, caller.defaults, keys, options), raise_on_error)
+    return _batch(requests.deletes(caller.factory, caller.defaults, keys, options), raise_on_error)
 
 
 def exists(caller: Caller, key: Text, options: CallerOptions) -> Procedure[bool]:
@@ -120,11 +120,9 @@ def delete_prefix(caller: Caller, prefix: Text, options: CallerOptions) -> Proce
         entries = scan.on_page((yield from reply_to(scan.next_page(caller.factory))))
         if entries:
             deletes = requests.deletes(caller.factory, params, [entry.key for entry in entries], {})
-            replies: list[PutReply] = yield from _batch(caller, deletes, raise_on_error=True)
+            replies: list[PutReply] = yield from _batch(deletes, raise_on_error=True)
             count, is_degraded = count + len(replies), is_degraded or any(reply.degraded for reply in replies)
-    deleted = DeletedCount(count)
-    deleted.degraded = is_degraded or scan.degraded
-    return deleted
+    return DeletedCount(count, is_degraded or scan.degraded)
 
 
 def with_revisions(caller: Caller, entries: list[ScanEntry], options: CallerOptions) -> Procedure[list[ScanEntry]]:
@@ -156,12 +154,27 @@ def _wait_for_turn(modification: Modification) -> Procedure[float]:
 
 
 def _read_and_write(caller: Caller, modification: Modification) -> Procedure[PutReply]:
+    keyspace, key = modification.key_id
+    own_writes = OwnWrites(caller, keyspace, [key])
     while modification.reply is None:
         if modification.pause:
             yield Pause(modification.pause)
         (outcome,) = yield [modification.request(caller.factory, caller.clock())]
-        modification.on_outcome(outcome, caller.clock())
+        if isinstance(outcome, Conflict):
+            own_writes.check(modification.call, [key], outcome)
+        with own_writes:
+            modification.on_outcome(outcome, caller.clock())
     return modification.reply
+
+
+def pop(caller: Caller, key: Text, check: Check | None, options: CallerOptions) -> Procedure[bytes | None]:
+    removal = Removal(caller.defaults, key, check, options, caller.random)
+    yield from _wait_for_turn(removal)
+    try:
+        yield from _read_and_write(caller, removal)
+    except Absent:
+        return None
+    return removal.value
 
 
 def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
@@ -219,8 +232,10 @@ def reply_to(operation: Operation) -> Procedure[Any]:
     return outcome
 
 
-def _batch(caller: Caller, operations: Sequence[Operation], raise_on_error: bool | None) -> Procedure[list[Any]]:
-    return caller.unread.settle((yield operations), raise_on_error)
+def _batch(operations: Sequence[Operation], raise_on_error: bool | None) -> Procedure[list[Any]]:
+    outcomes: list[Outcome] = yield operations
+    raise_batch_error(operations, raise_on_error)
+    return outcomes
 
 
 def _node_request(caller: Caller, kind: str, fields: Options, options: CallerOptions) -> Procedure[Fields]:

@@ -23,6 +23,7 @@ from kvbus.client.api.options import (
     to_bytes,
     wrong_type,
 )
+from kvbus.core.operations import WRITES
 from kvbus.core.transaction import TXN
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import BadRequest
@@ -130,9 +131,9 @@ def incr(
 ) -> Request:
     """Build an increment. ``idempotency_key`` is its optional idempotency key."""
     params = resolve_params(defaults, options, INCREMENT_OPTIONS, "incr") if options else defaults
-    if type(by) is not int:
+    if not isinstance(by, int) or isinstance(by, bool):
         raise TypeError(f"by must be an int, not {type(by).__name__}")
-    fields: Options = (("by", by),) if by != 1 else ()
+    fields: Options = (("by", int(by)),) if by != 1 else ()
     if idempotency_key is not None:
         fields += (("once", to_bytes(idempotency_key, "id")),)
     return factory("incr", params.with_fields(fields), to_bytes(key, "key"), None, None)
@@ -225,6 +226,14 @@ def transaction_keys(params: RequestParams) -> list[bytes]:
         elif name in ("delete", "get"):
             keys |= dict.fromkeys(cast("Iterable[bytes]", items))
     return list(keys)
+
+
+def written_keys(operation: Operation) -> list[bytes]:
+    """Return the keys to which an operation gives a new revision if it succeeds."""
+    if operation.kind == TXN:
+        fields: dict[str, Any] = dict(operation.params.options)
+        return [*(item[0] for item in fields.get("put", ())), *fields.get("delete", ())]
+    return [operation.key] if operation.key and operation.kind in WRITES and operation.kind != "touch" else []
 
 
 def checked_keys(params: RequestParams) -> Collection[bytes]:

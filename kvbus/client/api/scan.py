@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator, Mapping
-from itertools import chain
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator, Mapping
+from itertools import chain, repeat
 from typing import NamedTuple, cast
 
 from kvbus.client.api.options import READ_OPTIONS, Options, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.requests import OperationFactory, Request
-from kvbus.client.replies import CollectionEntry, ExpiringEntry, Fields, ScanEntry, with_collection
+from kvbus.client.replies import WITH_TTL, CollectionEntry, ExpiringEntry, Fields, KeyEntry, ScanEntry, with_collection
 from kvbus.errors import Internal
 
 _PAGE_KEYS = 1000
@@ -68,9 +68,7 @@ class Scan:
                 fields[name] = to_bytes(bound, name)
         if reverse:
             fields["reverse"] = True
-        if limit is not None and (type(limit) is not int or limit < 1):
-            raise ValueError(f"limit must be an integer above 0, not {limit!r}")
-        self._page_keys, self._keys_left = page_keys, limit
+        self._page_keys, self._keys_left = page_keys, checked_limit(limit)
         self._fields: Options = tuple(fields.items())
         self.cursor: bytes | None = None
         self.finished = self.degraded = False
@@ -104,19 +102,29 @@ class Scan:
             self._keys_left -= len(page_keys)
             self.finished = self.finished or self._keys_left <= 0
         if type(values) is not list:
-            return [ScanEntry(key, [], degraded) for key in page_keys]
+            return [KeyEntry(key, [], degraded) for key in page_keys]
         columns = cast("list[list[bytes]]", values)
-        entries = _entries(page_keys, columns, reply.get("ttls_ms"), degraded)
+        ttls = (reply.get("ttls_ms") or repeat([])) if WITH_TTL in self._fields else None
+        entries = _entries(page_keys, columns, ttls, degraded)
         if dict in map(type, chain.from_iterable(cast("list[list[object]]", columns))):
             return [with_collection(entry, CollectionEntry) for entry in entries]
         return entries
 
 
+def checked_limit(limit: object) -> int | None:
+    """Return the ``limit`` of a scan or a listing, or raise ``ValueError`` if it is invalid."""
+    if limit is None:
+        return None
+    if not isinstance(limit, int) or isinstance(limit, bool) or limit < 1:
+        raise ValueError(f"limit must be an integer above 0, not {limit!r}")
+    return int(limit)
+
+
 def _entries(keys: list[bytes], columns: list[list[bytes]], ttls: object, degraded: bool) -> list[ScanEntry]:
-    if type(ttls) is not list:
+    if ttls is None:
         return [ScanEntry(key, values, degraded) for key, values in zip(keys, columns, strict=False)]
     entries = [ExpiringEntry(key, values, degraded) for key, values in zip(keys, columns, strict=False)]
-    for entry, ttls_ms in zip(entries, cast("list[list[int | None]]", ttls), strict=False):
+    for entry, ttls_ms in zip(entries, cast("Iterable[list[int | None]]", ttls), strict=False):
         entry.lives = ttls_ms
     return list(entries)
 

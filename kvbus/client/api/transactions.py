@@ -10,11 +10,12 @@ from typing import Any, cast
 from kvbus.client.api import requests
 from kvbus.client.api.lease import Fence, fence_of
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
+from kvbus.client.api.own_writes import OwnWrites
 from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to
 from kvbus.client.api.requests import CallerOptions, Text, TxnValue
 from kvbus.client.failures import InvalidValue
 from kvbus.client.naming import CLIENT_NAME, RESULT_PREFIX
-from kvbus.client.replies import GetReply, TxnConflict, TxnReply
+from kvbus.client.replies import WITH_TTL, GetReply, TxnConflict, TxnReply
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.placement.tags import tag_of
 from kvbus.errors import BadRequest, ClientError, Unsupported, WrongType
@@ -46,6 +47,7 @@ class Attempt:
         self.writes: dict[bytes, tuple[bytes, int | None] | None] = {}
         # The written keys that keep their expiry time.
         self.kept: dict[bytes, None] = {}
+        self.own_writes = OwnWrites(caller, params.keyspace, self.reads)
         self.has_ended = False
 
     def key(self, key: Text) -> bytes:
@@ -72,7 +74,7 @@ class Attempt:
         if key in self.writes and key not in self.kept:
             write = self.writes[key]
             return None if write is None else write[1]
-        return (yield from self._get(key, self.params.with_fields((("with_ttl", True),)))).ttl_ms
+        return (yield from self._get(key, self.params.with_fields((WITH_TTL,)))).ttl_ms
 
     def write(self, key: bytes, value: bytes | None, ttl_ms: int | None, keep_ttl: bool) -> None:
         """Buffer a put, or a delete if ``value`` is None."""
@@ -245,6 +247,8 @@ class TransactLoop:
             if self._fence is not None and isinstance(outcome, ClientError):
                 yield from self._examine_fence(self._fence, outcome, [*attempt.reads, *writes])
             if isinstance(outcome, TxnConflict):
+                changed = [key for key, reply in outcome.current.items() if reply.rev != expect.get(key)]
+                attempt.own_writes.check("transact", changed, outcome)
                 yield Pause(self._backoff(outcome))
                 left_ms = max(1, int((self._deadline - self._caller.clock()) * 1000))
                 self.attempt = Attempt(self._caller, RequestParams(attempt.params.keyspace, left_ms, NO_OPTIONS))

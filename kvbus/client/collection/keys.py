@@ -35,6 +35,8 @@ class KeyFormat:
         if hash_tag and "{" in prefix:
             raise ValueError("a brace in the prefix would start the hash tag; remove it, or omit hash_tag")
         self._prefix, self._hash_tag = prefix, hash_tag
+        # Without a separator, the prefix "order" also matches the keys of the collection "order_lines".
+        self.lacks_separator = prefix[-1:].isalnum() or prefix.endswith("_")
 
     def encode(self, key: object) -> bytes:
         """Return the stored form of a key."""
@@ -51,6 +53,8 @@ class KeyFormat:
         texts = [*map(_encode_part, parts)]
         if self._hash_tag and texts:
             texts[0] = f"{{{texts[0]}}}"
+        elif self._hash_tag and self.lacks_separator:
+            return f"{self._prefix}{{".encode()
         return (self._prefix + "".join(text + _TERMINATOR for text in texts)).encode()
 
     def hash_tag_of(self, first_part: object) -> str:

@@ -13,11 +13,11 @@ from operator import methodcaller
 from typing import Any, Generic, TypeVar
 from zlib import crc32
 
-from kvbus.client.api.scan import ScanPage
+from kvbus.client.api.scan import ScanPage, checked_limit
 from kvbus.client.collection.keys import Key, Part, is_internal
-from kvbus.client.collection.view import Item, OnInvalid, Page, View, skip_or_raise, skipped_errors
+from kvbus.client.collection.view import Item, OnInvalid, Page, View, skip_or_raise, skips_invalid
 from kvbus.client.failures import InvalidValue
-from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.client.replies import DeletedCount, KeyCount, PutReply, ScanEntry
 from kvbus.errors import BadRequest
 
 T = TypeVar("T")
@@ -44,14 +44,12 @@ class Listing(Generic[T]):
         limit: int | None = None,
         on_invalid: OnInvalid = "raise",
     ) -> None:
-        if limit is not None and (type(limit) is not int or limit < 1):
-            raise ValueError(f"limit must be an integer above 0, not {limit!r}")
-        self._view, self._prefix, self._skipped = view, view.keys.prefix_of(parts), skipped_errors(on_invalid)
+        self._view, self._prefix, self._skips = view, view.keys.prefix_of(parts), skips_invalid(on_invalid)
         self._order = _order(view, parts, start, end, reverse)
-        self._reverse, self._expects_order = bool(reverse), view.hash_tag and bool(parts or reverse)
+        self._reverse, self._expects_order = bool(reverse), view.hash_tag and bool(reverse or (parts and limit))
         self._has_parts = bool(parts)
         self._previous: bytes | None = None
-        self._missing = limit
+        self._missing = checked_limit(limit)
         self.is_complete = False
 
     def scan_arguments(self, options: Mapping[str, object]) -> dict[str, Any]:
@@ -72,14 +70,20 @@ class Listing(Generic[T]):
             # Without its closing brace, a first part sorts before the longer ones that begin with it.
             position = entry.key.replace(b"}", b"\0")
             if self._previous is not None and (position > self._previous) == self._reverse:
-                self._view.warn_unsorted(has_parts=self._has_parts)
+                raise BadRequest(
+                    f"the keys are not sorted, because the keyspace {self._view.keyspace} has the placement keys; use "
+                    "a keyspace that was added with --placement tags, or sort all items() of the first part"
+                    if self._has_parts
+                    else "with hash_tag=True, only the keys that have the same first part are sorted; pass that part, "
+                    "as in page(('acme',), reverse=True)"
+                )
             self._previous = position
         if is_internal(entry.key, self._prefix):
             return None
         try:
             result = decode(entry)
         except InvalidValue as error:
-            skip_or_raise(error, self._skipped)
+            skip_or_raise(error, self._skips)
             return None
         if self._missing is not None:
             self._missing -= 1
@@ -108,13 +112,14 @@ class Listing(Generic[T]):
             if (position := scanned.cursor) is None:
                 return Page(items, None, is_degraded)
 
-    def count(self, options: Mapping[str, object]) -> Steps[int]:
-        count, position = 0, None
+    def count(self, options: Mapping[str, object]) -> Steps[KeyCount]:
+        count, position, is_degraded = 0, None, False
         while True:
             scanned: ScanPage = yield methodcaller("scan_page", **self.scan_arguments(options), cursor=position)
             count += len(self._own_keys(scanned))
+            is_degraded |= scanned.degraded
             if (position := scanned.cursor) is None:
-                return count
+                return KeyCount(count, is_degraded)
 
     def clear(self, options: Mapping[str, object]) -> Steps[DeletedCount]:
         if not (self._prefix or self._order):
@@ -124,14 +129,11 @@ class Listing(Generic[T]):
         while True:
             scanned: ScanPage = yield methodcaller("scan_page", **scan, cursor=position)
             keys = self._own_keys(scanned)
-            self._view.warn_if_foreign(keys)
             replies: list[PutReply] = yield methodcaller("delete_many", keys, raise_on_error=True, **options)
             count += len(keys)
             is_degraded |= scanned.degraded or any(reply.degraded for reply in replies)
             if (position := scanned.cursor) is None:
-                deleted = DeletedCount(count)
-                deleted.degraded = is_degraded
-                return deleted
+                return DeletedCount(count, is_degraded)
 
     def _own_keys(self, scanned: ScanPage) -> list[bytes]:
         """Return the stored keys of a page, except those that the collection cannot have written."""

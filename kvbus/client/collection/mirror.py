@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
-from contextlib import suppress
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from logging import getLogger
 from typing import TypeVar, cast
 
 from kvbus.client.api.watch import Change, Watch
-from kvbus.client.collection.keys import Key
-from kvbus.client.collection.view import ChangeDecoder
-from kvbus.client.failures import InvalidValue
+from kvbus.client.collection.keys import Key, is_internal
+from kvbus.client.collection.view import ChangeDecoder, skip_or_raise
+from kvbus.client.failures import InvalidValue, Siblings
 
 T = TypeVar("T")
 BEAT_SECONDS = 1.0
@@ -28,8 +27,9 @@ class MirrorState(Mapping[Key, T]):
 
     def __init__(self, decode: ChangeDecoder[T]) -> None:
         self._decode = decode
-        # Each value is kept with its stored siblings, from which every reader gets a new object.
-        self._values: dict[Key, tuple[T, Sequence[bytes]]] = {}
+        # Each value is kept with its change, from which every reader gets a new object. If the change cannot be
+        # decoded, the value is None, and every reader gets a new error.
+        self._values: dict[Key, tuple[T | None, Change]] = {}
         # The time up to which the watch has received all changes, and the time up to which they have been applied.
         self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
@@ -72,17 +72,21 @@ class MirrorState(Mapping[Key, T]):
         return self.copy().values()
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({ {key: value for key, (value, _) in self._values.copy().items()}!r})"
+        held = {key: stored.values if value is None else value for key, (value, stored) in self._values.copy().items()}
+        return f"{type(self).__name__}({held!r})"
 
-    def _new_value(self, key: Key, value: T, stored: Sequence[bytes]) -> T:
+    def _new_value(self, key: Key, value: T | None, stored: Change) -> T:
         """Return an object that the caller may change without affecting other readers."""
-        if type(value) not in _IMMUTABLE:
+        try:
+            return cast("T", value if type(value) in _IMMUTABLE else self._decode.value(key, stored))
+        except InvalidValue as error:
             # A validator that reads the time may refuse a value that it has accepted before.
-            with suppress(InvalidValue):
-                return cast("T", self._decode.view.decode(key, stored))
-        return value
+            if self._decode.skips:
+                return cast("T", value)
+            error.add_note('Pass on_invalid="skip" to mirror() to keep the last valid value.')
+            raise
 
-    def _current(self) -> dict[Key, tuple[T, Sequence[bytes]]]:
+    def _current(self) -> dict[Key, tuple[T | None, Change]]:
         """Return the values, unless nothing keeps them current any more."""
         if self._process != os.getpid():
             raise RuntimeError("a mirror can be read only inside its with block, and in the process that entered it")
@@ -112,13 +116,27 @@ class MirrorState(Mapping[Key, T]):
 
     def _apply(self, stored: Change) -> bool:
         """Apply a change, and return whether the watch has caught up."""
-        if (change := self._decode(stored)) is not None and change.key is not None:
-            if change.value is None:
-                self._values.pop(change.key, None)
-            else:
-                self._values[change.key] = change.value, stored.values
+        if stored.key is not None and not is_internal(stored.key, self._decode.prefix):
+            try:
+                self._update(self._decode.view.keys.decode(stored.key), stored)
+            except InvalidValue as error:
+                # No reader can ask for a key that no collection writes.
+                skip_or_raise(error, skips=True)
         self._note_applied()
         return stored.key is None
+
+    def _update(self, key: Key, stored: Change) -> None:
+        try:
+            value = self._decode.value(key, stored)
+        except (InvalidValue, Siblings) as error:
+            if self._decode.skips and isinstance(error, InvalidValue):
+                raise
+            self._values[key] = None, stored
+            return
+        if value is None:
+            self._values.pop(key, None)
+        else:
+            self._values[key] = value, stored
 
     def _fail(self, error: Exception) -> None:
         _log.error("a mirror has stopped, so reading it now raises RuntimeError: %s", error)

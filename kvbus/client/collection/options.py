@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from kvbus.client.api.options import CAS_OPTIONS, DELETE_OPTIONS, GET_OPTIONS, READ_OPTIONS, WRITE_OPTIONS, WriteOptions
+from kvbus.client.api.options import (
+    CAS_OPTIONS,
+    DELETE_OPTIONS,
+    GET_OPTIONS,
+    READ_OPTIONS,
+    TRANSACT_OPTIONS,
+    WRITE_OPTIONS,
+    WriteOptions,
+)
 
 
 class ConditionalOptions(WriteOptions, total=False):
@@ -33,6 +41,7 @@ ACCEPTED_OPTIONS = {
     "delete with if_rev": CAS_OPTIONS - {"ttl_ms", "keep_ttl"},
     "delete_many": DELETE_OPTIONS,
     "modify": WRITE_OPTIONS,
+    "pop": TRANSACT_OPTIONS,
     "touch": (DELETE_OPTIONS | {"rev"}) - _REPORTS,
     "page": _SCAN_OPTIONS,
     "items": _SCAN_OPTIONS | {"page_keys"},

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from logging import getLogger
 from operator import methodcaller
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
+from kvbus.client.api.options import TRANSACT_OPTIONS, RequestParams, resolve_params
 from kvbus.client.api.transactions import AsyncTransaction, Transaction
 from kvbus.client.api.watch import Change
-from kvbus.client.caller_warnings import warn_caller
 from kvbus.client.collection.keys import Key, KeyFormat, Part, is_internal
 from kvbus.client.collection.options import ACCEPTED_OPTIONS
-from kvbus.client.collection.prefixes import OpenedPrefixes
 from kvbus.client.failures import InvalidValue, Siblings
 from kvbus.client.replies import GetReply, ScanEntry
 from kvbus.client.values.json_codec import JsonCodec
@@ -79,19 +77,23 @@ class View(Generic[T]):
 
     def __init__(
         self,
+        defaults: RequestParams,
         prefix: str,
         value_type: object,
-        keyspace: str,
+        keyspace: str | None,
         hash_tag: bool,
         merge: Callable[[list[T]], T] | None,
         exact: bool,
-        opened: OpenedPrefixes,
+        owns_prefix: bool,
     ) -> None:
-        self.keys, self.keyspace, self.hash_tag = KeyFormat(prefix, hash_tag=hash_tag), keyspace, hash_tag
+        self.keys, self.hash_tag = KeyFormat(prefix, hash_tag=hash_tag), hash_tag
+        if self.keys.lacks_separator and not (hash_tag or owns_prefix):
+            raise ValueError(
+                f"the collection {prefix!r} would include the keys of a collection such as {prefix + '2'!r}; end a new "
+                f"prefix with a separator, as in {prefix + '/'!r}, or pass owns_prefix=True if keys are already stored"
+            )
+        self.keyspace = resolve_params(defaults, {"keyspace": keyspace}, TRANSACT_OPTIONS, "collection").keyspace
         self.codec, self._merge = JsonCodec[T](value_type, exact), merge
-        self._has_warned = False
-        opened.add(keyspace, prefix)
-        self.warn_if_foreign = partial(opened.warn_if_foreign, keyspace, prefix)
 
     def options(self, method: str, options: Mapping[str, object]) -> dict[str, Any]:
         """Return the options that the collection's ``method`` passes to the client."""
@@ -163,26 +165,12 @@ class View(Generic[T]):
         ttl_ms = None if None in reply.ttls_ms else max(cast("list[int]", reply.ttls_ms))
         return Entry(cast("T", self.decode(key, reply.values, reply.ctx)), reply.rev, ttl_ms)
 
-    def warn_unsorted(self, *, has_parts: bool) -> None:
-        """Warn once that a scan has returned the keys of one hash tag, or the hash tags themselves, out of order."""
-        if not self._has_warned:
-            self._has_warned = True
-            warn_caller(
-                f"hash_tag=True has no effect, and listings are not sorted, because the keyspace {self.keyspace} has "
-                "the placement keys; use a keyspace that was added with --placement tags"
-                if has_parts
-                else "with hash_tag=True, only the keys that have the same first part are sorted; pass that part, as "
-                "in page(('acme',), reverse=True)"
-            )
-
 
 class ChangeDecoder(Generic[T]):
-    """Converts the changes of a watch on ``parts``. ``skipped`` holds the errors that only omit a change."""
+    """Converts the changes of a watch on ``parts``."""
 
-    def __init__(
-        self, view: View[T], parts: tuple[Part, ...], skipped: tuple[type[InvalidValue | Siblings], ...]
-    ) -> None:
-        self.view, self.prefix, self._skipped = view, view.keys.prefix_of(parts), skipped
+    def __init__(self, view: View[T], parts: tuple[Part, ...], on_invalid: OnInvalid) -> None:
+        self.view, self.prefix, self.skips = view, view.keys.prefix_of(parts), skips_invalid(on_invalid)
 
     def __call__(self, change: Change) -> ItemChange[T] | None:
         if change.key is None:
@@ -191,30 +179,29 @@ class ChangeDecoder(Generic[T]):
             return None
         try:
             key = self.view.keys.decode(change.key)
-            return ItemChange(key, self.view.decode(key, change.values, change.ctx))
-        except (InvalidValue, Siblings) as error:
-            skip_or_raise(error, self._skipped)
+            return ItemChange(key, self.value(key, change))
+        except InvalidValue as error:
+            skip_or_raise(error, self.skips)
             return None
 
+    def value(self, key: Key, change: Change) -> T | None:
+        # A set or a map has no values, and is reported like a value that is not JSON.
+        return self.view.decode(key, change.values or ([b""] if change.typed_value else []), change.ctx)
 
-def skipped_errors(on_invalid: OnInvalid) -> tuple[type[InvalidValue], ...]:
-    """Return the errors that a listing or a watch only logs."""
+
+def skips_invalid(on_invalid: OnInvalid) -> bool:
     if on_invalid not in ("raise", "skip"):
         raise ValueError(f"on_invalid must be 'raise' or 'skip', not {on_invalid!r}")
-    return (InvalidValue,) if on_invalid == "skip" else ()
+    return on_invalid == "skip"
 
 
-def skip_or_raise(error: InvalidValue | Siblings, skipped: tuple[type[InvalidValue | Siblings], ...]) -> None:
-    """Log the error of one key of a listing or a watch if it is among ``skipped``, and raise it otherwise."""
-    if not isinstance(error, skipped):
-        if isinstance(error, InvalidValue):
-            error.add_note('Pass on_invalid="skip" to omit such keys.')
+def skip_or_raise(error: InvalidValue, skips: bool) -> None:
+    """Log the error of one key of a listing, a watch or a mirror if it ``skips`` such keys, and raise it otherwise."""
+    if not skips:
+        error.add_note('Pass on_invalid="skip" to omit such keys.')
         raise error
     # The message of a validation error quotes the value, which does not belong in a log.
-    if isinstance(error, InvalidValue):
-        _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
-    else:
-        _log.warning("skipped a key with siblings. %s", *error.__notes__)
+    _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
 
 
 class Modifier(Generic[T]):
@@ -229,6 +216,18 @@ class Modifier(Generic[T]):
         objects: list[StoredObject] = []
         self.value = self._change(self._view.decode(self._key, values, objects=objects))
         return self._view.codec.keep_unknown(self.value, self._view.encode(self._key, self.value), objects)
+
+
+class Popped(Generic[T]):
+    """The function that ``pop`` passes to the client, so that a value that cannot be decoded is not deleted."""
+
+    value: T | None
+
+    def __init__(self, view: View[T], key: Key) -> None:
+        self._view, self._key = view, key
+
+    def __call__(self, stored: bytes) -> None:
+        self.value = self._view.decode(self._key, [stored])
 
 
 class TransactionWrites(Generic[T]):

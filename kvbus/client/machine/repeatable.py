@@ -22,7 +22,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.machine.hedging import Request
 from kvbus.client.machine.watches import WatchRequest
-from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, plain_outcome
+from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, as_deletion, plain_outcome
 from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
@@ -46,6 +46,12 @@ def can_repeat(operation: Operation) -> bool:
     if kind in ("put", "delete", "cas", "touch"):
         return operation.ctx is None and all(name in _TXN_OPTIONS for name, _ in params.options)
     return True
+
+
+def write_reply(write: Operation, transaction: TxnReply) -> Outcome:
+    """Return the reply of a put, a delete or a ``cas`` that ``transaction`` has committed."""
+    reply = plain_outcome(None, transaction.rev or 0)
+    return as_deletion(reply) if write.value is None else reply
 
 
 class RepeatedCall:
@@ -94,7 +100,7 @@ class RepeatedCall:
         outcome = yield from self._commit(fields)
         if isinstance(outcome, TxnConflict):
             return Conflict(outcome.message, details={"rev": outcome.current[key].rev})
-        return plain_outcome(None, outcome.rev or 0) if isinstance(outcome, TxnReply) else outcome
+        return write_reply(self._operation, outcome) if isinstance(outcome, TxnReply) else outcome
 
     def _commit(self, fields: Fields) -> Steps:
         """Repeat a transaction. An id from the caller is never retired, because the caller may use it again."""

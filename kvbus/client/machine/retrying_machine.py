@@ -20,12 +20,12 @@ from kvbus.client.api.procedures import Pause
 from kvbus.client.machine.batching import FRAME_KEYS, Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
 from kvbus.client.machine.queued_gets import can_answer
-from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat
+from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat, write_reply
 from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.shared_writes import grouped, transaction_of
 from kvbus.client.machine.state_machine import ClientMachine, Send, with_gets
 from kvbus.client.machine.timeouts import closed_in_flight, is_past_halfway
-from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, plain_outcome
+from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply
 from kvbus.client.settings import ClientSettings
 from kvbus.errors import ClientError, RequestTimeout
 from kvbus.rejections import rejected_field
@@ -198,7 +198,7 @@ class RetryingMachine(ClientMachine):
         if isinstance(outcome, TxnReply):
             # The throttle has admitted each of the writes, but has seen the reply to only one request.
             self._throttle.record_accepted(keyspace, len(operations) - 1)
-            self._complete(call, [plain_outcome(None, outcome.rev or 0)] * len(operations))
+            self._complete(call, [write_reply(each, outcome) for each in operations])
             return
         assert isinstance(outcome, ClientError), "a transaction has no other outcome"
         if not outcome.definite or isinstance(outcome, TEMPORARY):

@@ -61,7 +61,7 @@ from kvbus.client.machine.timeouts import (
 from kvbus.client.machine.unanswered_bytes import SMALL_REQUEST_BYTES, UnansweredBytes
 from kvbus.client.machine.watches import Watches, WatchRequest
 from kvbus.client.overload import is_sustained
-from kvbus.client.replies import Fields, MalformedReply, Outcome, outcomes, plain_outcome
+from kvbus.client.replies import WITH_TTL, Fields, MalformedReply, Outcome, as_deletion, outcomes, plain_outcome
 from kvbus.client.settings import Routing
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.health.signals import LAG_SECONDS
@@ -478,6 +478,7 @@ class ClientMachine:
                     len(operations) == 1
                     and operations[0].kind == ("put" if values is None else "get")
                     and not sent.frame.gets
+                    and WITH_TTL not in operations[0].params.options
                 ):
                     self._close(number)
                     if self._throttle.keyspaces:
@@ -523,12 +524,15 @@ class ClientMachine:
         count, kind = len(operations), operations[0].kind
         is_pinned = _is_pinned(operations[0])
         try:
-            results = outcomes("watch" if is_pinned else kind, count, count > 1, reply)
+            with_ttl = WITH_TTL in operations[0].params.options
+            results = outcomes("watch" if is_pinned else kind, count, count > 1, reply, with_ttl=with_ttl)
         except MalformedReply as error:
             results = [Internal(f"{address} sent a reply that breaks the protocol: {error}") for _ in operations]
         if kind == "incr" and isinstance(total := results[0], int):
             (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].params.keyspace)
             results = [*request.frame.numbers(total)]
+        elif kind in ("delete", "cas") and operations[0].value is None:
+            results = [as_deletion(results[0])]
         if reply.get("degraded") is True and kind in WRITES:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
             if ClientMachine.on_degraded is not None:

@@ -465,7 +465,7 @@ class Watches:
                 else:
                     params = feed.owner.watch.params.with_fields((("keys", keys), *read_options))
                     reply = yield "watch" if relay else "mget", params
-                replies = outcomes("get", len(keys), True, {**reply, "ok": True})
+                replies = outcomes("get", len(keys), True, {**reply, "ok": True}, with_ttl=True)
                 # If the reply had no room for some values, the next request starts at the first omitted key.
                 full = (index for index, each in enumerate(replies) if index and isinstance(each, TooLarge))
                 results += replies[: next(full, None)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
 
-from kvbus.client.api.options import ReadOptions, TouchOptions, WriteOptions
+from kvbus.client.api.options import ReadOptions, TouchOptions, TransactOptions, WriteOptions
 from kvbus.client.api.scan import Entries
 from kvbus.client.api.transactions import Transaction
 from kvbus.client.collection.keys import Key, Part
@@ -21,12 +21,11 @@ from kvbus.client.collection.view import (
     NewItems,
     OnInvalid,
     Page,
+    Popped,
     TransactionWrites,
     View,
-    skipped_errors,
 )
-from kvbus.client.failures import InvalidValue, Siblings
-from kvbus.client.replies import DeletedCount, PutReply, ScanEntry
+from kvbus.client.replies import DeletedCount, KeyCount, PutReply, ScanEntry
 from kvbus.client.sync.mirror import Mirror
 from kvbus.errors import Unsupported
 
@@ -97,6 +96,12 @@ class Collection(Generic[T]):
         keys, passed = self._view.key_list("delete", keys), self._view.options("delete_many", options)
         return self._client.delete_many(map(self._stored, keys), raise_on_error=True, **passed)
 
+    def pop(self, key: Key, **options: Unpack[TransactOptions]) -> T | None:
+        """Atomically read and delete ``key``, or return None. An invalid value stays. See :meth:`Client.pop`."""
+        popped = Popped(self._view, key)
+        stored = self._client.pop(self._stored(key), check=popped, **self._view.options("pop", options))
+        return None if stored is None else popped.value
+
     def touch(self, key: Key, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of ``key``, and return whether it exists. See :meth:`Client.touch`."""
         return self._client.touch(self._stored(key), ttl_ms, **self._view.options("touch", options))
@@ -159,14 +164,15 @@ class Collection(Generic[T]):
         limit: int | None = None,
         on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
-    ) -> Iterator[Item[T]]:
+    ) -> Results[Item[T]]:
         """Iterate over keys with their values. ``for`` on the collection yields all of them.
 
-        The arguments are those of :meth:`page`. After ``InvalidValue``, the iteration can continue.
+        The arguments are those of :meth:`page`. After ``InvalidValue``, the iteration can continue. If the iterator's
+        ``degraded`` is true after the last item, keys may be missing.
         """
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(with_values=True, **listing.scan_arguments(self._view.options("items", options)))
-        return _Results(entries, listing, listing.item)
+        return Results(entries, listing, listing.item)
 
     def __iter__(self) -> Iterator[Item[T]]:
         return self.items()
@@ -181,11 +187,11 @@ class Collection(Generic[T]):
         limit: int | None = None,
         on_invalid: OnInvalid = "raise",
         **options: Unpack[ReadOptions],
-    ) -> Iterator[Key]:
+    ) -> Results[Key]:
         """Iterate over keys without reading their values. The arguments are those of :meth:`page`."""
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(**listing.scan_arguments(self._view.options("keys", options)))
-        return _Results(entries, listing, listing.key)
+        return Results(entries, listing, listing.key)
 
     def count(
         self,
@@ -194,7 +200,7 @@ class Collection(Generic[T]):
         start: Key | None = None,
         end: Key | None = None,
         **options: Unpack[ReadOptions],
-    ) -> int:
+    ) -> KeyCount:
         """Count keys by scanning them. The arguments are those of :meth:`page`."""
         return self._perform(Listing(self._view, parts, start, end).count(self._view.options("count", options)))
 
@@ -208,8 +214,7 @@ class Collection(Generic[T]):
     ) -> DeletedCount:
         """Delete the keys that :meth:`keys` would return, and return their number. See :meth:`Client.delete_prefix`.
 
-        The call is not atomic. It leaves keys that no collection can have written. It warns before it deletes a key
-        under the longer prefix of another collection that this client has opened.
+        The call is not atomic. It leaves keys that no collection can have written.
         """
         return self._perform(Listing(self._view, parts, start, end).clear(self._view.options("clear", options)))
 
@@ -218,17 +223,20 @@ class Collection(Generic[T]):
 
         ``on_invalid`` is as in :meth:`page`, and the other options are those of :meth:`Client.watch`.
         """
-        decoder = ChangeDecoder(self._view, parts, skipped_errors(on_invalid))
+        decoder = ChangeDecoder(self._view, parts, on_invalid)
         return ItemChanges(self._client.watch(decoder.prefix, **self._view.options("watch", options)), decoder)
 
-    def mirror(self, parts: tuple[Part, ...] = (), *, wait_for_cluster: bool = False) -> Mirror[T]:
+    def mirror(
+        self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", wait_for_cluster: bool = False
+    ) -> Mirror[T]:
         """Return a local copy of the keys that begin with ``parts``. It is complete when its ``with`` block begins.
 
         Args:
             parts: The first parts of the keys. The default matches all keys.
+            on_invalid: ``"skip"`` logs a value that does not fit the type, and keeps the key's last valid value.
             wait_for_cluster: Whether the block waits for as long as the cluster is unavailable, instead of raising.
         """
-        decoder = ChangeDecoder(self._view, parts, (InvalidValue, Siblings))
+        decoder = ChangeDecoder(self._view, parts, on_invalid)
         options = self._view.options("watch", {"beat_s": BEAT_SECONDS, "wait_for_cluster": wait_for_cluster})
         return Mirror(lambda: self._client.watch(decoder.prefix, **options), decoder)
 
@@ -259,11 +267,16 @@ class Collection(Generic[T]):
             result = call(self._client)
 
 
-class _Results(Iterator[R]):
+class Results(Iterator[R]):
     """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
 
     def __init__(self, entries: Entries, listing: Listing[Any], convert: Callable[[ScanEntry], R | None]) -> None:
         self._entries, self._listing, self._convert = entries, listing, convert
+
+    @property
+    def degraded(self) -> bool:
+        """Whether keys may be missing from the pages so far, because too few replicas responded."""
+        return self._entries.degraded
 
     def __next__(self) -> R:
         while not self._listing.is_complete:

@@ -20,8 +20,8 @@ class Mirror(MirrorState[T]):
     """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
 
     Reading it sends no request, and decodes the value again, so the caller may change the result. While a partition is
-    unavailable, its keys keep their last state and ``age_ms`` grows. If a key gets an invalid value, or siblings
-    without a ``merge`` function, the mirror logs that and keeps the key's previous value. If its watch stops for good,
+    unavailable, its keys keep their last state and ``age_ms`` grows. A key raises ``InvalidValue`` or ``Siblings`` as
+    the collection's ``get`` would, and so do ``items``, ``values`` and ``copy``. If the mirror's watch stops for good,
     as after a keyspace was dropped, every read raises ``RuntimeError``.
     """
 

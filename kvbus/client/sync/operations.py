@@ -9,10 +9,10 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
-from kvbus.client.api.batch_errors import CHUNK, UnreadErrors, abort_if_unreachable
+from kvbus.client.api.batch_errors import CHUNK, abort_if_unreachable
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_waiters import WaitQueues
-from kvbus.client.api.modify import Merge
+from kvbus.client.api.modify import Check, Merge
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     CasOptions,
@@ -26,6 +26,7 @@ from kvbus.client.api.options import (
     TxnOptions,
     WriteOptions,
 )
+from kvbus.client.api.own_writes import OwnWrites, running_functions
 from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan, ScanPage
@@ -63,9 +64,7 @@ class BlockingOperations(DefaultOptions, ABC):
         retry_writes: bool = False,
     ) -> None:
         self._defaults = defaults
-        self._caller = Caller(
-            Operation, defaults, UnreadErrors(), WaitQueues(), clock, random, retry_writes=retry_writes
-        )
+        self._caller = Caller(Operation, defaults, WaitQueues(), clock, random, retry_writes=retry_writes)
         self._pause = pause
         # Keyed by process id, because a forked child does not have its parent's threads.
         self._modify_locks = {os.getpid(): ModifyLocks()}
@@ -81,8 +80,6 @@ class BlockingOperations(DefaultOptions, ABC):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
-        if kind is None:
-            self._caller.unread.raise_error()
 
     @abstractmethod
     def _run(self, operations: Sequence[Operation]) -> None:
@@ -115,7 +112,7 @@ class BlockingOperations(DefaultOptions, ABC):
             **options: See :class:`~kvbus.client.api.options.GetOptions`.
 
         Returns:
-            The key's values and their context. ``values`` is empty if the key does not exist.
+            The key's values and their context. The reply is false, and ``values`` is empty, if the key does not exist.
 
         Raises:
             ClientError: The operation failed.
@@ -132,7 +129,7 @@ class BlockingOperations(DefaultOptions, ABC):
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
 
         Returns:
-            The acknowledgement, whose ``ctx`` records this deletion.
+            The acknowledgement, whose ``ctx`` records this deletion. Only :meth:`pop` shows whether the key existed.
 
         Raises:
             RequestTimeout: The outcome is unknown. The write may still be applied.
@@ -369,6 +366,7 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Raises:
             TypeError: ``fn`` is a generator or an async function. Nothing was written.
+            RuntimeError: ``fn`` has read a key, and then written it through the client instead of the transaction.
             InvalidValue: The result does not fit ``result_type``. Nothing was written.
             LockLost: The lock ``fence`` has expired, was released or has another holder. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
@@ -379,7 +377,8 @@ class BlockingOperations(DefaultOptions, ABC):
         while True:
             result, error = None, None
             try:
-                result = fn(Transaction(loop.attempt, self._perform))
+                with loop.attempt.own_writes:
+                    result = fn(Transaction(loop.attempt, self._perform))
             except Exception as raised:
                 error = raised
             reject_lazy_result(result)
@@ -388,12 +387,12 @@ class BlockingOperations(DefaultOptions, ABC):
 
     @overload
     def get_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[GetOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True] | None = None, **options: Unpack[GetOptions]
     ) -> list[GetReply]: ...
 
     @overload
     def get_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[GetOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[False], **options: Unpack[GetOptions]
     ) -> list[GetReply | ClientError]: ...
 
     @overload
@@ -408,27 +407,25 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Args:
             keys: The keys to read.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
+            raise_on_error: False returns each error in the list, in place of its key's reply.
             **options: See :class:`~kvbus.client.api.options.GetOptions`.
 
         Returns:
-            A reply or an error for each key, in the order of ``keys``.
+            A reply for each key, in the order of ``keys``.
 
         Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
+            ClientError: An operation failed. The error's ``results`` has the reply or the error of each key.
         """
         return self._perform(procedures.get_many(self._caller, keys, raise_on_error, options))
 
     @overload
     def put_many(
-        self, items: Items, *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, items: Items, *, raise_on_error: Literal[True] | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply]: ...
 
     @overload
     def put_many(
-        self, items: Items, *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
+        self, items: Items, *, raise_on_error: Literal[False], **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]: ...
 
     @overload
@@ -441,27 +438,25 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Args:
             items: A mapping from keys to values, or an iterable of ``(key, value)`` or ``(key, value, ctx)`` tuples.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
+            raise_on_error: False returns each error in the list, in place of its key's reply.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`.
 
         Returns:
-            A reply or an error for each item, in the order of ``items``.
+            A reply for each item, in the order of ``items``.
 
         Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
+            ClientError: An operation failed. The error's ``results`` has the reply or the error of each key.
         """
         return self._perform(procedures.put_many(self._caller, items, raise_on_error, options))
 
     @overload
     def delete_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[True], **options: Unpack[WriteOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[True] | None = None, **options: Unpack[WriteOptions]
     ) -> list[PutReply]: ...
 
     @overload
     def delete_many(
-        self, keys: Iterable[Text], *, raise_on_error: Literal[False] | None = None, **options: Unpack[WriteOptions]
+        self, keys: Iterable[Text], *, raise_on_error: Literal[False], **options: Unpack[WriteOptions]
     ) -> list[PutReply | ClientError]: ...
 
     @overload
@@ -476,16 +471,14 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Args:
             keys: The keys to delete.
-            raise_on_error: True raises the first error once every operation has a result. False returns errors in the
-                list. None also returns them, but if you discard the list without reading it, the client warns and its
-                ``with`` block raises the first error on exit.
+            raise_on_error: False returns each error in the list, in place of its key's reply.
             **options: See :class:`~kvbus.client.api.options.WriteOptions`. ``ttl_ms`` is not accepted.
 
         Returns:
-            A reply or an error for each key, in the order of ``keys``.
+            A reply for each key, in the order of ``keys``.
 
         Raises:
-            ClientError: An operation failed and ``raise_on_error`` is True.
+            ClientError: An operation failed. The error's ``results`` has the reply or the error of each key.
         """
         return self._perform(procedures.delete_many(self._caller, keys, raise_on_error, options))
 
@@ -541,6 +534,7 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Raises:
             Conflict: Competing writes or earlier calls on the key used up the deadline. Nothing was written.
+            RuntimeError: ``merge`` has itself written the key through this client, in a CP keyspace.
             RequestTimeout: The outcome is unknown. The write may still be applied.
             ClientError: The operation failed for another reason.
 
@@ -554,6 +548,24 @@ class BlockingOperations(DefaultOptions, ABC):
             client.modify(b"cart", add_pear)
         """
         return self._perform(procedures.modify(self._caller, key, merge, options))
+
+    def pop(self, key: Text, *, check: Check | None = None, **options: Unpack[TransactOptions]) -> bytes | None:
+        """Atomically read and delete ``key`` (CP keyspaces only). Only one of several callers gets the value.
+
+        Args:
+            key: The key. A ``str`` is encoded as UTF-8.
+            check: A function that receives the value first. If it raises an exception, the key stays.
+            **options: See :class:`~kvbus.client.api.options.TransactOptions`.
+
+        Returns:
+            The deleted value, or None if the key does not exist.
+
+        Raises:
+            WrongType: The key holds a set or a map. Nothing was deleted.
+            RequestTimeout: The key may have been deleted. ``retry_writes`` makes this outcome rare.
+            ClientError: The operation failed for another reason, as in :meth:`modify`.
+        """
+        return self._perform(procedures.pop(self._caller, key, check, options))
 
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
@@ -585,6 +597,7 @@ class BlockingOperations(DefaultOptions, ABC):
         hash_tag: bool = False,
         merge: Callable[[list[T]], T] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> Collection[T]: ...
 
     @overload
@@ -597,6 +610,7 @@ class BlockingOperations(DefaultOptions, ABC):
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> Collection[Any]: ...
 
     def collection(
@@ -608,24 +622,27 @@ class BlockingOperations(DefaultOptions, ABC):
         hash_tag: bool = False,
         merge: Callable[[list[Any]], Any] | None = None,
         exact: bool = True,
+        owns_prefix: bool = False,
     ) -> Collection[Any]:
         """Return a typed view of the keys under ``prefix``, whose values are stored as JSON.
 
         Args:
-            prefix: The prefix of all keys, such as ``"device/"``. It must not begin with another collection's prefix.
+            prefix: The prefix of all keys, such as ``"device/"``. It must end with a separator, and must not begin with
+                another collection's prefix.
             value_type: A pydantic model, a dataclass, or a type such as ``list[str]``. The default accepts any JSON.
             keyspace: The keyspace to use instead of the client's default.
             hash_tag: Whether the first part of a key is its hash tag. With the placement ``tags``, the keys with the
                 same first part are then sorted, and one transaction can use them.
             merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``.
             exact: Whether a write raises ``InvalidValue`` unless the value reads back equal.
+            owns_prefix: Whether to accept a prefix that ends with a letter, a digit or an underscore. The collection
+                ``order`` then also lists and clears the keys of ``order_lines``. ``hash_tag`` makes this unnecessary.
 
         Raises:
+            ValueError: The prefix does not end with a separator.
             ConfigError: The type needs pydantic, which is not installed.
         """
-        view = View(
-            prefix, value_type, keyspace or self._defaults.keyspace, hash_tag, merge, exact, self._opened_prefixes
-        )
+        view = View(self._defaults, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix)
         return Collection(cast("Any", self), view)
 
     def semaphore(
@@ -772,21 +789,20 @@ class BlockingOperations(DefaultOptions, ABC):
         """Create a pipeline, which collects operations and sends them together when its ``with`` block exits.
 
         Args:
-            raise_on_error: True makes the block raise the first error on exit. None makes it raise the first error
-                whose ticket you did not keep. False makes it raise nothing. A ticket's ``result()`` always raises the
-                error of its own operation.
+            raise_on_error: By default, the block raises the first error on exit, as :meth:`put_many` does. With False,
+                only a ticket's ``result()`` raises the error of its operation.
 
         Returns:
             The pipeline, for use in a ``with`` statement.
 
         Example::
 
-            with client.pipeline(raise_on_error=True) as batch:
+            with client.pipeline() as batch:
                 written = batch.put(b"a", b"1")
                 read = batch.get(b"b")
             written.result().ctx, read.result().values
         """
-        return Pipeline(self._defaults, self._many, raise_on_error, self._caller.unread)
+        return Pipeline(self._defaults, self._many, raise_on_error)
 
     def ping(self, **options: Unpack[NodeOptions]) -> None:
         """Check that a node responds. The client chooses the node.
@@ -902,6 +918,8 @@ class BlockingOperations(DefaultOptions, ABC):
                 result = self._many(step)
 
     def _one(self, operation: Operation) -> Outcome:
+        if running_functions.get():
+            OwnWrites.record(self._caller, [operation])
         self._run([operation])
         outcome = operation.outcome
         if isinstance(outcome, ClientError):
@@ -909,6 +927,7 @@ class BlockingOperations(DefaultOptions, ABC):
         return cast("Outcome", outcome)
 
     def _many(self, operations: Sequence[Operation]) -> list[Outcome]:
+        OwnWrites.record(self._caller, operations)
         for start in range(0, len(operations), CHUNK):
             self._run(operations[start : start + CHUNK])
             if abort_if_unreachable(operations, start, start + CHUNK):

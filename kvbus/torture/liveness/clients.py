@@ -8,7 +8,6 @@ from math import inf
 from random import Random
 from typing import NamedTuple, cast
 
-from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.lease import Lease, LockSettings
 from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.operation import Operation
@@ -186,7 +185,6 @@ class Clients:
         caller = Caller(
             ScriptOperation,
             params,
-            UnreadErrors(),
             WaitQueues(),
             lambda: timeline.now,
             self._rng.random,

@@ -127,7 +127,9 @@ class Incident:
 
     def assert_loss_is_reported(self):
         with Client(self.nodes.addresses, keyspace="bank", deadline_ms=10_000) as client:
-            replies = dict(zip(self.filled["bank"], client.get_many(self.filled["bank"]), strict=True))
+            replies = dict(
+                zip(self.filled["bank"], client.get_many(self.filled["bank"], raise_on_error=False), strict=True)
+            )
         errors = [each for each in replies.values() if isinstance(each, KvbusError)]
         assert {(type(each), each.details.get("cause")) for each in errors} == {(NoQuorum, "data_lost")}
         served = {key: each.values for key, each in replies.items() if not isinstance(each, KvbusError)}

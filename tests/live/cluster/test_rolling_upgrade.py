@@ -184,7 +184,7 @@ def test_upgraded_cluster_reports_no_loss_and_refuses_the_keys_of_emptied_owners
             for name in cluster.names[:3]:
                 start_stopped(ClusterFolder(cluster.folder), name)
             wait_for(lambda: client.topology().get("losses", {}).get("refused"), seconds=90, pause_seconds=0.2)
-            replies = client.get_many(keys)
+            replies = client.get_many(keys, raise_on_error=False)
         assert {each.details.get("cause") for each in replies if isinstance(each, NoQuorum)} >= {"data_lost"}
         assert {each.value for each in replies if not isinstance(each, NoQuorum)} <= {b"kept"}
 

@@ -57,7 +57,9 @@ class StrictWriter:
         self._number += _BATCH
         items = [(self._name + b"-%d" % (number % _KEYS), Random(number).randbytes(_VALUE_BYTES)) for number in numbers]
         errors: list[ClientError] = []
-        for (key, value), reply in zip(items, self._client.put_many(items, deadline_ms=2000), strict=True):
+        for (key, value), reply in zip(
+            items, self._client.put_many(items, deadline_ms=2000, raise_on_error=False), strict=True
+        ):
             if not isinstance(reply, ClientError):
                 assert reply.rev is not None
                 assert self._revisions.setdefault((key, reply.rev), value) == value, f"revision {reply.rev} came twice"

@@ -35,7 +35,7 @@ def load(nodes: LocalCluster, client: Client) -> list[bytes]:
     while nodes.engine_stat("n1", "tables") < _TABLES:
         assert monotonic() < give_up, f"{nodes.engine_stat('n1', 'tables')} tables of {len(keys)} values"
         fresh = [b"%06d" % number for number in range(len(keys), len(keys) + _BATCH)]
-        for reply in client.put_many((key, noise.randbytes(_VALUE_BYTES)) for key in fresh):
+        for reply in client.put_many(((key, noise.randbytes(_VALUE_BYTES)) for key in fresh), raise_on_error=False):
             assert isinstance(reply, PutReply), reply
         keys += fresh
     return keys

@@ -37,7 +37,7 @@ def test_large_batch_survives_a_stall(has_limit, count, node, monkeypatch):
     with node.client("n1", deadline_ms=30_000) as client:
         client.put("first", "1")
         stall(node)
-        replies = client.put_many(dict.fromkeys(map(str, range(count)), bytes(100_000)))
+        replies = client.put_many(dict.fromkeys(map(str, range(count)), bytes(100_000)), raise_on_error=False)
         errors = [reply for reply in replies if isinstance(reply, Exception)]
         assert [error for error in errors if has_limit or not error.definite] == []
         assert (node.metric("n1", "kvbus_client_pauses_total") == 0) == has_limit

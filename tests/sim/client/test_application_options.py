@@ -24,17 +24,6 @@ def client(kvbus_cluster):
     return kvbus_cluster.client(keyspace="shop")
 
 
-@pytest.mark.parametrize("keyspace", ["default", "shop"])
-def test_only_the_reply_for_a_missing_key_warns_as_a_condition(client, keyspace):
-    client.put("empty", "", keyspace=keyspace)
-    client.add("set", "member")
-    assert client.get("empty", keyspace=keyspace)
-    assert client.get("set", any_type=True)
-    with pytest.warns(UserWarning, match="key does not exist") as warnings:
-        assert client.get("missing", keyspace=keyspace)
-    assert warnings[0].filename == __file__
-
-
 def test_a_transaction_reads_and_keeps_ttls(client):
     keys = ["{a}kept", "{a}removed", "{a}set", "{a}deleted", "{a}new"]
     client.put_many(dict.fromkeys(keys[:-1], "old"), ttl_ms=60_000, raise_on_error=True)
@@ -108,7 +97,6 @@ async def test_a_scan_returns_revisions(kvbus_cluster, client):
     plain, members = client.scan("{a}", with_rev=True, with_ttl=True)
     assert [plain.rev, members.rev] == revs
     assert (plain.value, plain.ttl_ms > 0, members.typed_value.members) == (b"value", True, {b"member"})
-    assert next(client.scan("{a}")).rev is None
     async with kvbus_cluster.async_client(keyspace="shop") as other:
         assert [entry.rev for entry in (await other.scan_page("{a}", with_rev=True)).entries] == revs
     client.put("key", "value", keyspace="default")

@@ -92,7 +92,7 @@ class Model:
         else:
             is_sorted = self.placement == "one"
         if self.placement == "one" and not is_sorted and [*order] == ["reverse"]:
-            # The call reverses the stored order, and warns if that differs from the order of the keys.
+            # The call reverses the stored order, and fails if that differs from the order of the keys.
             return
         if order and not is_sorted:
             with pytest.raises(BadRequest, match="placement"):
@@ -112,6 +112,9 @@ class Model:
             return
         expected = keys if method == "keys" else [(key, self.values[key]) for key in keys]
         limit = rng.randint(1, 6)
+        if method == "page" and self.hash_tag and parts and not is_sorted:
+            # The call fails as soon as it finds two keys out of order.
+            return
         if method == "page":
             found = await self.pages(parts, limit, order)
         elif is_sorted and rng.random() < 0.5:
@@ -129,7 +132,6 @@ class Model:
 
 
 @pytest.mark.asyncio
-@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 @pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)
 async def test_random_calls_agree_with_a_sorted_dictionary(kvbus_cluster):
     async with kvbus_cluster.async_client() as async_client:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-import warnings
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -252,25 +251,13 @@ def test_the_listing_calls_of_version_0_7_keep_working(client, prefix):
     assert numbers.get("a", with_ttl=True) == 1
 
 
-def test_a_reversed_listing_of_several_hash_tags_warns_if_it_is_out_of_order(client, prefix):
+def test_a_reversed_listing_of_several_hash_tags_fails_if_it_is_out_of_order(client, prefix):
     numbers = client.collection(prefix, int, keyspace="cp-one", hash_tag=True)
     numbers.put_many({"a": 1, "b": 2})
     assert [*numbers.keys(reverse=True)] == ["b", "a"]
     numbers.put("ab", 3)
-    with pytest.warns(UserWarning, match="same first part"):
+    with pytest.raises(BadRequest, match="same first part"):
         numbers.page(reverse=True)
-
-
-@pytest.mark.parametrize(("short", "long"), [("order", "order_lines"), ("user/", "user/settings/")])
-def test_clear_warns_before_it_deletes_the_keys_of_another_collection(client, prefix, short, long):
-    outer, inner = (client.collection(prefix + each, int, keyspace="cp-one") for each in (short, long))
-    outer.put(("a", 1), 1)
-    assert outer.clear() == 1
-    inner.put_many({("a", 1): 2, ("b", 1): 3})
-    with warnings.catch_warnings(action="error"), pytest.raises(UserWarning, match=f"also deletes .*{long}"):
-        outer.clear()
-    assert (outer.clear(("a",)), client.collection(prefix + short, keyspace="ap-one").clear()) == (0, 0)
-    assert inner.clear() == 2
 
 
 def test_mistakes_are_refused_with_the_remedy(client, prefix):
@@ -365,12 +352,13 @@ def test_bounds_apply_to_string_keys(client, prefix):
     assert list(users.keys(end="m")) == ["anna"]
 
 
-def test_a_hash_tag_without_effect_causes_one_warning(client, prefix):
+def test_only_a_whole_listing_works_if_the_placement_ignores_the_hash_tag(client, prefix):
     log = client.collection(prefix, int, keyspace="cp-keys", hash_tag=True)
     log.put_many({("acme", number): number for number in range(12)})
-    with pytest.warns(UserWarning, match="cp-keys has the placement keys") as caught:
-        assert len(log.page(("acme",)).items) == len(list(log.keys(("acme",)))) == 12
-    assert [each.filename for each in caught] == [__file__]
+    assert len(list(log.keys(("acme",)))) == 12
+    for call in (lambda: log.page(("acme",)), lambda: list(log.items(("acme",), limit=10))):
+        with pytest.raises(BadRequest, match="cp-keys has the placement keys"):
+            call()
 
 
 def test_listings_can_skip_invalid_values_and_foreign_keys(client, prefix, caplog):

@@ -10,12 +10,12 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, model_validator
 
-from kvbus import ClientError
+from kvbus import ClientError, InvalidValue, Siblings
 from kvbus.client.collection.mirror import MirrorState
 
 pytestmark = [
     pytest.mark.asyncio,
-    pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "tags"}}),
+    pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "tags"}, "typed": {"typed": True}}),
 ]
 CATCH_UP_SECONDS = 8
 
@@ -42,7 +42,6 @@ async def mirror_and_store_after_faults(cluster, keyspace):
 
 
 @pytest.mark.parametrize("keyspace", ["default", "shop"])
-@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 async def test_a_mirror_equals_the_store_after_the_faults_end(kvbus_cluster, keyspace):
     mirrored, stored = await mirror_and_store_after_faults(kvbus_cluster, keyspace)
     assert mirrored == stored
@@ -57,15 +56,47 @@ async def test_the_check_finds_a_mirror_that_ignores_deletions(kvbus_cluster, mo
     assert mirrored != stored
 
 
-async def test_invalid_values_and_siblings_are_logged_and_leave_the_previous_value(kvbus_cluster, caplog):
+async def test_a_key_raises_what_a_get_would_raise_until_it_is_repaired(kvbus_cluster):
     async with kvbus_cluster.async_client() as client:
-        await client.put_many({"n/a": "1", "n/b": "2", "n/c": "private", "n/no key": "4"}, raise_on_error=True)
-        async with client.collection("n/", int).mirror() as mirror:
+        numbers = client.collection("n/", int)
+        await client.put_many({"n/a": "1", "n/b": "2", "n/c": "3", "n/no key": "4"})
+        async with numbers.mirror() as running:
+            await asyncio.gather(client.put("n/a", "text"), client.put("n/b", "3", ctx=b""))
+            await asyncio.sleep(1)
+            async with numbers.mirror() as new:
+                for mirror in (running, new):
+                    assert (sorted(mirror), mirror["c"], "text" in repr(mirror)) == (["a", "b", "c"], 3, True)
+                    with pytest.raises(InvalidValue):
+                        mirror.get("a")
+                    with pytest.raises(Siblings):
+                        mirror.get("b")
+                    for read in (mirror.items, mirror.values, mirror.copy):
+                        with pytest.raises((InvalidValue, Siblings)):
+                            read()
+            await asyncio.gather(client.delete("n/a"), client.put("n/b", "5"))
+            await asyncio.sleep(1)
+            assert running == {"b": 5, "c": 3}
+
+
+async def test_a_set_is_an_invalid_value_and_no_deletion(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="typed") as client:
+        await client.add("n/a", "member")
+        async with client.collection("n/").mirror() as mirror:
+            with pytest.raises(InvalidValue):
+                mirror.get("a")
+
+
+async def test_a_mirror_that_skips_invalid_values_keeps_the_previous_ones(kvbus_cluster, caplog):
+    async with kvbus_cluster.async_client() as client:
+        await client.put_many({"n/a": "1", "n/b": "2", "n/c": "private", "n/no key": "4"})
+        async with client.collection("n/", int).mirror(on_invalid="skip") as mirror:
             assert mirror == {"a": 1, "b": 2}
             await asyncio.gather(client.put("n/a", "private"), client.put("n/b", "3", ctx=b""), client.put("n/c", "5"))
             await asyncio.sleep(1)
-            assert mirror == {"a": 1, "b": 2, "c": 5}
-    assert [name in caplog.text for name in ("'a'", "'b'", "'c'", "no key", "private")] == [True] * 4 + [False]
+            assert (mirror["a"], mirror["c"]) == (1, 5)
+            with pytest.raises(Siblings):
+                mirror.get("b")
+    assert [name in caplog.text for name in ("'a'", "'c'", "no key", "private")] == [True] * 3 + [False]
 
 
 async def test_a_mirror_keeps_its_state_during_an_outage_and_reports_its_age(kvbus_cluster):
@@ -123,7 +154,7 @@ async def test_a_value_stays_readable_if_its_validator_changes_its_mind(kvbus_cl
     async with kvbus_cluster.async_client() as client:
         shops = client.collection("n/", list[Annotated[str, AfterValidator(lambda zone: zones[zone] and zone)]])
         await client.put_many({"n/a": '["Europe/Berlin"]', "n/b": '["Europe/Berln"]'}, raise_on_error=True)
-        async with shops.mirror() as mirror:
+        async with shops.mirror(on_invalid="skip") as mirror:
             zones.clear()
             assert mirror == {"a": ["Europe/Berlin"]}
 

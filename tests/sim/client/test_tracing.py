@@ -123,10 +123,13 @@ async def test_renewals_do_not_join_the_trace_that_acquired_the_lock(kvbus_clust
 async def test_transactions_and_locks_have_spans(kvbus_cluster, traces):
     async def conflict_once(transaction):
         if await transaction.get("secret") is None:
-            await client.put("secret", "1")
+            await other.put("secret", "1")
         transaction.put("secret", "2")
 
-    async with kvbus_cluster.async_client(keyspace="shop") as client:
+    async with (
+        kvbus_cluster.async_client(keyspace="shop") as client,
+        kvbus_cluster.async_client(keyspace="shop") as other,
+    ):
         await client.transact(conflict_once)
         async with client.lock("secret lock", ttl_ms=3000):
             await asyncio.sleep(1.5)

@@ -111,7 +111,7 @@ def test_watcher_switches_away_from_a_node_with_a_full_disk(keyspace: str) -> No
     disk = cluster.world.processes[source.member.name].disk
     disk.capacity_bytes = sum(len(file.data) for file in disk.files.values())
     client, items = cluster.client(keyspace=keyspace), {b"%d" % number: b"x" * 200 for number in range(50)}
-    while any(isinstance(each, ClientError) for each in client.put_many(items)):
+    while any(isinstance(each, ClientError) for each in client.put_many(items, raise_on_error=False)):
         continue
     for _ in range(3):
         watcher.step()

@@ -37,7 +37,7 @@ def join_under_writes(mode: str, nodes: int) -> None:
     for turn in count():
         fresh = {b"%d" % ((8 * turn + number) % 300): b"%d" % turn for number in range(8)}
         # A sole replica briefly rejects writes during its takeover.
-        for key, reply in zip(fresh, client.put_many(fresh), strict=True):
+        for key, reply in zip(fresh, client.put_many(fresh, raise_on_error=False), strict=True):
             if isinstance(reply, Exception):
                 values.pop(key, None)
             else:

@@ -42,7 +42,7 @@ def test_cluster_recovers_from_a_loss_during_a_rebalance(seed, ending):
     def losses():
         return world.processes[survivor].node.topology.state.losses
 
-    replies = world.client(survivor).get_many(KEYS)
+    replies = world.client(survivor).get_many(KEYS, raise_on_error=False)
     assert {each.value for each in replies if not isinstance(each, NoQuorum)} <= {b"kept"}
     assert any(isinstance(each, NoQuorum) for each in replies) == bool(losses().groups_with(Outcome.LOST))
     if ending == "accept":

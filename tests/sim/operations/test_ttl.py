@@ -28,7 +28,6 @@ def test_get_returns_the_remaining_ttl(cluster: SimulatedCluster, keyspace: str)
     left = client.get(b"a", with_ttl=True).ttl_ms
     assert left is not None
     assert 6000 < left <= 7000
-    assert client.get(b"a").ttl_ms is None
     found = cast("list[GetReply]", client.get_many([b"a", b"b", b"c"], with_ttl=True, raise_on_error=True))
     assert [(each.value, each.ttl_ms is None) for each in found] == [(b"1", False), (b"2", True), (None, True)]
 

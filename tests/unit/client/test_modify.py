@@ -14,7 +14,7 @@ from kvbus.client.api.modify import Merge, Modification
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
-from kvbus.client.replies import GetReply, PutReply, RevisedGet, RevisedPut
+from kvbus.client.replies import ExpiringGet, GetReply, PutReply, RevisedGet, RevisedPut
 from kvbus.errors import ClientError, Conflict, NoQuorum, TooManySiblings, Unsupported
 
 OWN = RequestParams("default", 5000, NO_OPTIONS)
@@ -23,9 +23,11 @@ OWN = RequestParams("default", 5000, NO_OPTIONS)
 def read(values: list[bytes], rev: int | None) -> GetReply:
     """Return a get reply, which has a revision in a CP keyspace and a context otherwise."""
     if rev is None:
-        return GetReply(values, b"ctx")
-    reply = RevisedGet(values, None)
-    reply.revision = rev
+        reply = ExpiringGet(values, b"ctx")
+    else:
+        reply = RevisedGet(values, None)
+        reply.revision = rev
+    reply.lives = []
     return reply
 
 

@@ -10,17 +10,12 @@ from kvbus.client.api.scan import Scan
 
 
 def entries(**page):
-    return Scan(default_params("default", 1000), b"", True, None, {}).on_page(page)
+    return Scan(default_params("default", 1000), b"", True, None, {}, with_ttl=True).on_page(page)
 
 
 def test_entry_has_its_only_value_and_ttl():
     found = entries(keys=[b"a", b"b"], values=[[b""], [b"2"]], ttls_ms=[[500], [None]])
     assert [(entry.value, entry.ttl_ms) for entry in found] == [(b"", 500), (b"2", None)]
-
-
-def test_entry_without_values_has_neither():
-    (entry,) = entries(keys=[b"a"])
-    assert (entry.value, entry.ttl_ms) == (None, None)
 
 
 def test_value_raises_for_siblings():

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from kvbus.client.api.batch_errors import UnreadErrors
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.client.failures import Unreachable
@@ -32,7 +31,7 @@ def store(answer: Callable[[Operation], Outcome], tally: Tally, pauses: list[flo
 
     keyspaces = {"default": True}
     return BulkWriter(
-        lambda: Pipeline(RequestParams("default", 5000, ()), run, False, UnreadErrors()),
+        lambda: Pipeline(RequestParams("default", 5000, ()), run, False),
         keyspaces,
         None,
         {},
@@ -122,7 +121,7 @@ def batch_seconds(monkeypatch, round_trip_seconds, bytes_per_second, outcome=STO
         return []
 
     def new_pipeline():
-        return Pipeline(RequestParams("default", 5000, ()), run, False, UnreadErrors())
+        return Pipeline(RequestParams("default", 5000, ()), run, False)
 
     monkeypatch.setattr(bulk_writer, "monotonic", lambda: sum(durations))
     chunk = [(line + 1, Record(b"%d" % line, (value,))) for line in range(LOAD_BYTES // VALUE_BYTES)]

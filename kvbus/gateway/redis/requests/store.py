@@ -217,7 +217,7 @@ class Store:
             if any(fresh[key].rev != reply.rev for key, reply in changed.items()):
                 return None
         else:
-            fresh = {key: _stored(reply) for key, reply in changed.items()}
+            fresh = {key: _stored(reply, with_ttl=False) for key, reply in changed.items()}
         return {key: fresh.get(key, stored[key]) for key in current}
 
     async def _get_if_unchanged(
@@ -429,9 +429,9 @@ def _contradicts(keyspace: KeyspaceInfo, replies: Sequence[GetReply | ClientErro
     return any([reply.rev is None for reply in reads] if keyspace.is_cp else [len(reply.values) > 1 for reply in reads])
 
 
-def _stored(reply: GetReply) -> Stored:
+def _stored(reply: GetReply, *, with_ttl: bool = True) -> Stored:
     """Convert a read. Concurrent writes of different types appear as the first of a string, a hash and a set."""
-    typed, ttl_ms = reply.typed_value, reply.ttl_ms
+    typed, ttl_ms = reply.typed_value, reply.ttl_ms if with_ttl else None
     value = typed.value if typed.value is not None else typed.fields or typed.members or None
     return Stored(value, None if ttl_ms is None else max(1, ttl_ms), reply.rev or 0)
 

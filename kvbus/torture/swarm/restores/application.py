@@ -37,7 +37,9 @@ class Application:
         for keyspace, mode in self._modes.items():
             values = dict(zip(keys, keys, strict=True))
             level = "quorum" if mode == "ap" else None
-            replies = self._client.put_many(values, keyspace=keyspace, deadline_ms=_DEADLINE_MS, cl=level)
+            replies = self._client.put_many(
+                values, keyspace=keyspace, deadline_ms=_DEADLINE_MS, cl=level, raise_on_error=False
+            )
             for key, reply in zip(keys, replies, strict=True):
                 if not isinstance(reply, PutReply):
                     errors.append(reply)
@@ -67,7 +69,7 @@ class Application:
         for keyspace, mode in self._modes.items():
             with self._world.client(via, keyspace=keyspace) as client:
                 keys = self._kept[keyspace]
-                replies = client.get_many(keys, cl="quorum" if mode == "ap" else None)
+                replies = client.get_many(keys, cl="quorum" if mode == "ap" else None, raise_on_error=False)
             for key, reply in zip(keys, replies, strict=True):
                 if not isinstance(reply, GetReply) or reply.values != [key]:
                     yield f"{when}, the acknowledged write {keyspace}/{key.decode()} is {reply!r}"

@@ -130,7 +130,7 @@ class ClusterRestore:
             return
         for keyspace in [name for name, mode in self._modes.items() if mode == "cp"]:
             with world.client(self._rng.choice(ready), keyspace=keyspace) as client:
-                (written,) = client.put_many({b"restore-new": b""})
+                (written,) = client.put_many({b"restore-new": b""}, raise_on_error=False)
             if isinstance(written, ClientError) or (written.rev or 0) <= highest_rev:
                 yield f"{keyspace} had reached revision {highest_rev}, but a put returned {written!r}"
         yield from self._application.check_service("after the restore", uses=members)
