@@ -13,6 +13,7 @@
         ├── BadRequest, TooLarge, UnknownOp, UnknownKeyspace, Unsupported, Unauthorized, WrongType
         ├── NoQuorum                    required, alive
         ├── RequestTimeout              cause; never definite
+        ├── PossiblyUndone              never definite
         ├── Conflict                    TxnConflict is its subclass for transactions (kvbus.client)
         ├── SessionExpired, TooManySiblings, QuotaExceeded, StaleEpoch
         ├── Overloaded                  retry_after_ms
@@ -183,6 +184,13 @@ class Conflict(ClientError):
     """The key's revision is not the expected one. ``details["rev"]`` contains the current revision."""
 
     code = "conflict"
+
+
+class PossiblyUndone(ClientError):
+    """A transaction with this id has committed, but a restore may have undone it. Check the data before you retry."""
+
+    code = "possibly_undone"
+    definite_by_default = False
 
 
 class SessionExpired(ClientError):

@@ -25,8 +25,10 @@ from kvbus.backup.targets import (
     Target,
     check_targets,
     creation_fields,
+    keyspaces_with_ids,
     prepare_targets,
     quorums_overlap,
+    record_restore,
     restore_quotas,
     with_overlapping_quorums,
 )
@@ -123,7 +125,7 @@ class Restore:
                 self.confirm_deletions({name: await extra_keys.count(client, name) for name in existing})
             await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
             try:
-                counts = await self._write(client, survey, markers, extra_keys)
+                counts = await self._write(driver, client, survey, markers, extra_keys)
             except ClientError as error:
                 raise type(error)(f"{error.message}; {_ADVICE}", definite=error.definite) from error
             except ConfigError as error:
@@ -307,7 +309,12 @@ class Restore:
             self.warn(f"keyspace {name} keeps its settings; to use those of the backup, run: {command}")
 
     async def _write(
-        self, client: AsyncClient, survey: Survey, markers: Mapping[str, Sequence[Marker]], extra_keys: ExtraKeys | None
+        self,
+        driver: Driver,
+        client: AsyncClient,
+        survey: Survey,
+        markers: Mapping[str, Sequence[Marker]],
+        extra_keys: ExtraKeys | None,
     ) -> dict[str, Counts]:
         # The marker of an unfinished restore of other keys must outlast this restore.
         names = [
@@ -340,6 +347,12 @@ class Restore:
             )
             for each in self.targets
         }
+        with_ids = keyspaces_with_ids(self.targets, survey) if self.overwrite else []
+        if with_ids and not await driver.run(record_restore(with_ids, self.prefix)):
+            self.warn(
+                "until all members are upgraded, a repeated transaction id reports success even if this restore has "
+                "undone the transaction; for two hours, repeat such transactions with new ids"
+            )
         unmarked = [name for name in names if not (marker.is_merge and markers.get(name))]
         encoded = marker.encode(is_exact=can_make_room)
         await with_retries([partial(client.put, MARKER_KEY, encoded, keyspace=name) for name in unmarked])
@@ -363,6 +376,9 @@ class Restore:
         if extra_keys is not None:
             for name, writer in writers.items():
                 writer.counts.deleted += await extra_keys.delete(client, name)
+        if with_ids:
+            # The restore may also have undone a transaction that committed while it was running.
+            await driver.run(record_restore(with_ids, self.prefix))
         self._report_rejected(writers)
         await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in names])
         return {name: writer.counts for name, writer in writers.items()}

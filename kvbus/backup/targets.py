@@ -16,7 +16,7 @@ from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.capabilities import default_capabilities
 from kvbus.core.keyspace_settings import non_default_settings
-from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace
+from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace, UnknownOp, Unsupported
 
 _DEADLINE_MS = 15_000
 _POLLS, _POLL_SECONDS = 40, 0.25
@@ -110,6 +110,35 @@ def prepare_targets(targets: Sequence[Target], survey: Survey, taken_at_ms: int,
             f"the keyspaces are not ready on {', '.join(behind)}, so no key was written; run the restore again"
         )
     return survey
+
+
+def keyspaces_with_ids(targets: Sequence[Target], survey: Survey) -> list[str]:
+    """Return the existing targets that may have ids of transactions. Those also outlive a switch to another mode."""
+    existing = {name: survey.keyspaces[name] for name, _, _ in targets if name in survey.keyspaces}
+    return [name for name, each in existing.items() if _uses_rev_base(each["mode"], survey) or each.get("generation")]
+
+
+def record_restore(names: Sequence[str], prefix: bytes) -> Procedure[bool]:
+    """Stop the replay of all earlier transactions on ``prefix``. Return False if a member's version cannot do that.
+
+    Raises:
+        ClientError: The change has failed, or has not reached a member that responds.
+    """
+    survey = yield from survey_members()
+    if not survey.replies:
+        raise NoQuorum(f"no member is ready{survey.missing_replies_text()}")
+    fields = {"keyspaces": names, "prefix": prefix, "epoch": max(each["epoch"] for each in survey.replies.values())}
+    reply = yield AdminRequest(next(iter(survey.replies)), "record_restore", fields, _DEADLINE_MS)
+    if isinstance(reply, UnknownOp | Unsupported):
+        return False
+    if isinstance(reply, ClientError):
+        raise reply
+    for _ in range(_POLLS):
+        survey = yield from survey_members()
+        if all(each["epoch"] >= reply["epoch"] for each in survey.replies.values()):
+            return True
+        yield Sleep(_POLL_SECONDS)
+    raise NoQuorum("the record of the restore has not reached all members")
 
 
 def creation_fields(backup: KeyspaceBackup) -> dict[str, object]:

@@ -26,6 +26,7 @@ from kvbus.core.topology.features import (
     FILE_KEYSPACES,
     MODE_PREFIX,
     RAISE_REPLICAS,
+    RESTORED_KEYS,
     SWITCH_MODE,
     gated_settings,
     how_to_get,
@@ -45,7 +46,9 @@ from kvbus.errors import BadRequest, NoQuorum, Unsupported
 from kvbus.ports.mode import DataState, Mode, data_state_of
 
 TOPOLOGY_OPERATIONS = in_scope("membership")
-KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace", "admin.switch")
+_MAX_PREFIX_BYTES = 1024
+"""No key is longer, so the rest of a prefix would only enlarge the document."""
+KEYSPACE_OPERATIONS = ("admin.keyspace", "admin.drop_keyspace", "admin.switch", "admin.record_restore")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _AVAILABILITIES, _CONFLICTS = ("always", "quorum"), ("siblings", "newest")
 _SWITCH_STEPS = ("prepare", "freeze", "commit", "cancel")
@@ -108,6 +111,8 @@ class ChangeRequests:
             return partial(
                 self._apply_gated, RAISE_REPLICAS, partial(self._raise_replicas, _replication_factor(fields))
             )
+        if op == "admin.record_restore":
+            return partial(self._apply_gated, RESTORED_KEYS, self._record_restore(fields))
         name = _text(fields, "name")
         # Bind the request to the keyspace that has the name now. That keyspace may be dropped, and its name reused,
         # before the request is decided.
@@ -336,6 +341,18 @@ class ChangeRequests:
             is_implied = feature == "rev_base" and "rev_base" not in fields and DROP_KEYSPACE in document.features
             if feature not in document.features and not is_implied:
                 self._feature_gate.require_connected(feature, document)
+
+    def _record_restore(self, fields: Mapping[str, object]) -> ChangeFunction:
+        names, prefix, epoch = fields.get("keyspaces"), fields.get("prefix"), fields.get("epoch")
+        if not (isinstance(names, list | tuple) and isinstance(prefix, bytes) and type(epoch) is int):
+            raise BadRequest("keyspaces must be a list of names, prefix a byte string, and epoch an integer")
+        wanted = cast("Collection[object]", names)
+
+        def record(document: Document) -> Document:
+            existing = [name for name in self._keyspaces_in(document) if name in wanted]
+            return changes.record_restore(document, existing, prefix[:_MAX_PREFIX_BYTES], epoch)
+
+        return record
 
     def _switch_step(self, name: str, fields: Mapping[str, object]) -> ChangeFunction:
         """Return a step of a switch. ``generation`` is that of the source for ``prepare``, and else of the target."""

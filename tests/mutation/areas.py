@@ -34,10 +34,11 @@ AREAS = {
         files=(
             *_in("modes/kvbus_modes/cp/requests", "direct_reader proposals read_index_reads transactions"),
             "modes/kvbus_modes/cp/raft/entries.py",
+            "kvbus/core/topology/restores.py",
         ),
         tests=(
             "unit/cp",
-            "unit/core/test_transaction_order.py",
+            *_in("unit/core", "test_restored_keys test_transaction_order"),
             "conformance/test_modes.py",
             *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans"),
             *_in("sim/operations", "test_incr_ids test_touch test_transactions test_ttl"),

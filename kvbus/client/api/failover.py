@@ -13,7 +13,7 @@ from kvbus.client.api.procedures import Pause
 from kvbus.client.failures import Unreachable
 from kvbus.client.overload import is_sustained
 from kvbus.client.replies import TxnConflict, TxnReply
-from kvbus.errors import ClientError, NoQuorum, Overloaded, ShuttingDown, StaleEpoch
+from kvbus.errors import ClientError, NoQuorum, Overloaded, PossiblyUndone, ShuttingDown, StaleEpoch
 
 T = TypeVar("T")
 Attempt = TypeVar("Attempt")
@@ -54,7 +54,7 @@ class Schedule:
 
     def should_retry(self, outcome: object) -> bool:
         """Return whether another attempt is safe and may have a better outcome."""
-        if not isinstance(outcome, ClientError):
+        if not isinstance(outcome, ClientError) or isinstance(outcome, PossiblyUndone):
             return False
         return isinstance(outcome, TEMPORARY) if outcome.definite else self._is_repeatable
 

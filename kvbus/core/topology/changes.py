@@ -15,6 +15,7 @@ change.
 ``finish_decommission``    Removes a decommissioned member that no longer owns or holds any data.
 ``set_keyspace``           Adds a keyspace or changes its settings.
 ``drop_keyspace``          Removes a keyspace and its data.
+``record_restore``         Lists the keys that a restore may replace.
 ``finish_adoption``        Raises the revisions of a restored cluster, and records its new lineage.
 =========================  ====================================================================================
 
@@ -34,8 +35,9 @@ from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.placement.strategy import place_replicas
 from kvbus.core.topology.document import Document, Entry, Move, Rows
-from kvbus.core.topology.features import ADOPTION, DROP_KEYSPACE, needed_by
+from kvbus.core.topology.features import ADOPTION, DROP_KEYSPACE, RESTORED_KEYS, needed_by
 from kvbus.core.topology.member import Member
+from kvbus.core.topology.restores import RestoredKeys, with_restore
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.errors import BadRequest
 
@@ -348,7 +350,20 @@ def drop_keyspace(document: Document, keyspace: Keyspace) -> Document:
         keyspaces=tuple(each for each in document.keyspaces if each.name != keyspace.name),
         dropped=(*document.dropped, DroppedKeyspace.of(keyspace)),
         features=tuple(sorted({*document.features, DROP_KEYSPACE, *placement})),
+        restores=tuple(each for each in document.restores if each.keyspace != keyspace.name),
     )
+
+
+def record_restore(document: Document, names: Iterable[str], prefix: bytes, since_epoch: int) -> Document:
+    """List ``prefix`` as restored in the keyspaces ``names``, unless that has happened after ``since_epoch``."""
+    after, restores = document.next(), document.restores
+    listed = {each.keyspace for each in restores if each.prefix == prefix and each.epoch > since_epoch}
+    for name in names:
+        if name not in listed:
+            restores = with_restore(restores, RestoredKeys(name, prefix, after.epoch))
+    if restores == document.restores:
+        return document
+    return replace(after, restores=restores, features=tuple(sorted({*document.features, RESTORED_KEYS})))
 
 
 def finish_adoption(document: Document, lineage: str, keyspaces: Iterable[Keyspace], now_ms: int) -> Document:

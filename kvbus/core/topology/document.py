@@ -22,6 +22,7 @@ from kvbus.core.topology.features import COPYSETS, FEATURES, MODE_PREFIX, gated_
 from kvbus.core.topology.lineage import TopologyVersion
 from kvbus.core.topology.losses import NO_LOSSES, Losses
 from kvbus.core.topology.member import Member
+from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
 FORMAT = 1
@@ -129,6 +130,8 @@ class Document:
     lineage: str = ""
     """The lineage of the last adoption that the cluster has completed (see :mod:`kvbus.core.topology.lineage`)."""
     losses: Losses = NO_LOSSES
+    restores: tuple[RestoredKeys, ...] = ()
+    """The keys that restores may have replaced. The entries of each keyspace are in the order of their epochs."""
     _encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     @property
@@ -343,6 +346,7 @@ class Document:
             **({"founding_replicas": self.founding_replicas} if self.founding_replicas else {}),
             **({"lineage": self.lineage} if self.lineage else {}),
             **({"losses": self.losses.to_fields()} if self.losses != NO_LOSSES else {}),
+            **({"restores": [_restore_fields(each) for each in self.restores]} if self.restores else {}),
         }
         return json.dumps({**fields, "check": _checksum(fields)}).encode()
 
@@ -412,6 +416,7 @@ def decode_document(data: bytes) -> Document:
             founding_replicas=cast("int | dict[str, int] | None", fields.get("founding_replicas")),
             lineage=str(fields.get("lineage", "")),
             losses=Losses.from_fields(cast("dict[str, Any]", fields["losses"])) if "losses" in fields else NO_LOSSES,
+            restores=tuple(map(_restore, cast("list[dict[str, Any]]", fields.get("restores", [])))),
         )
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid topology document: {error!r}") from error
@@ -425,6 +430,14 @@ def _generation_of(name: str, dropped: Iterable[DroppedKeyspace]) -> int:
 
 def _dropped_fields(dropped: DroppedKeyspace) -> dict[str, object]:
     return {name: value for name, value in dropped._asdict().items() if name != "cause" or value}
+
+
+def _restore_fields(restored: RestoredKeys) -> dict[str, object]:
+    return {**restored._asdict(), "prefix": restored.prefix.hex()}
+
+
+def _restore(fields: Mapping[str, Any]) -> RestoredKeys:
+    return RestoredKeys(str(fields["keyspace"]), bytes.fromhex(fields["prefix"]), int(fields["epoch"]))
 
 
 def _switch_fields(switch: Switch) -> dict[str, object]:

@@ -65,6 +65,7 @@ STOP_NOTICE = "stop_notice"
 POSITIONS = "positions"
 ADOPTION = "adoption"
 DATA_LOSS = "data_loss"
+RESTORED_KEYS = "restored_keys"
 
 FRAGMENTS = "fragments"
 SORTED_LOADS = "sorted_loads"
@@ -99,6 +100,7 @@ FEATURES: dict[str, Feature] = {
     POSITIONS: Feature(),
     ADOPTION: Feature(),
     DATA_LOSS: Feature(),
+    RESTORED_KEYS: Feature(),
 }
 """The features of this version. Their names are sent to peers and stored, so they must never change."""
 MODE_PREFIX = "mode:"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvbus.core.capabilities import ALL_OWNERS, Capabilities, default_capabilities
-from kvbus.core.keyspace import Keyspace
+from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.placement.preference import balance_first_replicas, balance_racks
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.strategy import place_replicas
@@ -19,6 +19,7 @@ from kvbus.core.topology.loss_report import LossReport
 from kvbus.core.topology.losses import Outcome
 from kvbus.core.topology.member import Member, MemberHealth
 from kvbus.core.topology.replication_factor import document_needs_quorums
+from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.topology.switch import origin_spaces
 from kvbus.core.types import Epoch, NodeIndex, NodeMask
 
@@ -40,6 +41,7 @@ class Topology:
             with the same replicas can share a batch.
         dropped_spaces: The numbers that dropped keyspaces had in engine keys.
         origin_spaces: The result of :func:`kvbus.core.topology.switch.origin_spaces`.
+        restores: The keys that restores may have replaced, by the number of their keyspace.
         lost_groups: The Raft groups that refuse requests, because their data is lost.
         raft_group_of: The Raft group of each partition.
         raft_owners: The Raft replicas of each partition, with the preferred leader first. Nodes in ``leader_dc``
@@ -151,6 +153,9 @@ class Topology:
         self.dropped_spaces = frozenset(each.space for each in state.dropped)
         self.lost_groups = frozenset(state.losses.groups_with(Outcome.LOST))
         self.origin_spaces = origin_spaces(state)
+        self.restores: dict[int, list[RestoredKeys]] = {}
+        for each in state.restores:
+            self.restores.setdefault(space_of(each.keyspace, state.generation_of(each.keyspace)), []).append(each)
         self.owners = state.owners
         self.member_mask: NodeMask = mask_of(state.current_members())
         self.index.clear()

@@ -8,7 +8,9 @@ import pytest
 
 from kvbus.consensus.messages import AppendEntries
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.transaction import Transaction, Write
+from kvbus.errors import PossiblyUndone
 from kvbus_modes.cp.raft import entries
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
 from kvbus_modes.cp.requests.group_request import Load, Puts
@@ -37,7 +39,8 @@ class Leader:
         self.replica, self.term = leader_with_commit()
         limits = SimpleNamespace(transaction_bytes=1 << 20)
         receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
-        self.builder = ProposalBuilder(self.replica.engine, receipt_keys, lambda space: limits)
+        self.topology = SimpleNamespace(restores={})
+        self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits)
 
     def propose(self, *requests, time_ms=NOW_MS):
         """Propose requests that arrive together, and return the results that the leader has computed for them."""
@@ -163,3 +166,18 @@ def test_id_that_another_leader_has_stored_under_a_later_hour_counts_once():
     leader.replica.leader_state()
     leader.propose(txn({b"a": Write(b"retry")}, once=b"id"))
     assert leader.records()[b"a"] == (b"first", NEVER)
+
+
+def test_an_id_replays_unless_a_later_restore_has_selected_one_of_its_keys():
+    def statuses(*requests):
+        lasts = [leader.propose(each)[0][-1] for each in requests]
+        return [each.code if isinstance(each, PossiblyUndone) else each[1][0].decode() for each in lasts]
+
+    leader = Leader()
+    early, other, late = (txn({key: Write(b"1")}, once=key) for key in (b"a/1", b"b/1", b"a/2"))
+    assert statuses(early, other) == ["committed"] * 2
+    restores = [RestoredKeys("default", b"c/", 4), RestoredKeys("default", b"a/", 5)]
+    leader.topology.restores[KEYSPACE.space] = restores
+    assert statuses(early, other, late, late) == ["possibly_undone", "replayed", "committed", "replayed"]
+    restores.append(RestoredKeys("default", b"a/2", 6))
+    assert statuses(late) == ["possibly_undone"]

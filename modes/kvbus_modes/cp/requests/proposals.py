@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvbus.consensus.group import Group
+from kvbus.core.topology.tables import Topology
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import Limits
 from kvbus_modes.cp.raft.entries import Change, Writes, change_of, expiry_of, read_record
@@ -43,7 +44,8 @@ class Proposal:
 class ProposalBuilder:
     """Builds the entries of the groups that this node leads."""
 
-    def __init__(self, engine: Engine, receipt_keys: ReceiptKeys, limits_of: LimitsOf) -> None:
+    def __init__(self, engine: Engine, topology: Topology, receipt_keys: ReceiptKeys, limits_of: LimitsOf) -> None:
+        self._topology = topology
         self._engine, self._receipt_keys, self._limits_of = engine, receipt_keys, limits_of
         # Each group's view of its unapplied entries, with the term and the applied index for which it is valid. Without
         # this cache, every step would decode those entries again.
@@ -135,7 +137,10 @@ class ProposalBuilder:
         size_bytes = 0
         while True:
             max_bytes = self._limits_of(txn.space).transaction_bytes
-            writes, sharing[-1].results = evaluate(txn, view, self._receipt_keys, view.next_index, time_ms, max_bytes)
+            restores = self._topology.restores.get(txn.space, ())
+            writes, sharing[-1].results = evaluate(
+                txn, view, self._receipt_keys, view.next_index, time_ms, max_bytes, restores
+            )
             view.add_writes(writes)
             combined |= writes
             if not queue or not isinstance(following := queue[0].group_request, Txn):

@@ -18,8 +18,9 @@ from typing import cast
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import tag_of
+from kvbus.core.topology.restores import RestoredKeys, may_have_replaced
 from kvbus.core.transaction import Transaction, TransactionCall, Write
-from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge
+from kvbus.errors import BadRequest, ClientError, Conflict, PossiblyUndone, TooLarge
 from kvbus_modes.cp.frames import OperationResult, Success
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Writes, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
@@ -37,6 +38,10 @@ _NO_WRITE = Write(None)
 _UNUSED_KEY = b"\x00kvbus-retired "
 _DISPLAYED_KEY_BYTES = 64
 _KEYS_PER_READ = 32
+_POSSIBLY_UNDONE = (
+    "a transaction with this id has committed, but a later restore may have replaced its keys; check the data, and if "
+    "the writes are missing, repeat the transaction with a new id"
+)
 
 
 def placement_error(transaction: Transaction, locator: Locator) -> ClientError | None:
@@ -107,10 +112,12 @@ def evaluate(
     index: int,
     time_ms: int,
     max_bytes: int,
+    restores: Sequence[RestoredKeys],
 ) -> tuple[Writes, list[OperationResult]]:
     """Return a transaction's writes for the entry with the log index ``index``, and the result of each row.
 
     The transaction may read ``max_bytes`` of values. A key that it only overwrites is not read, and has revision 0.
+    ``restores`` are those of its keyspace.
     """
     keys, actions, conditions, scoped_id = request.keys, request.actions, request.expected, request.scoped_id
     observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
@@ -152,7 +159,10 @@ def evaluate(
         if not actions[at][0] & _GET:
             current[at] = current[at][0], []
     if receipt:
-        return writes, [*current, (read_receipt(receipt)[0], [_REPLAYED])]
+        revision, (restore_epoch,) = read_receipt(receipt)
+        if may_have_replaced(restores, [key[len(request.head) :] for key in keys], int(restore_epoch or 0)):
+            return writes, [PossiblyUndone(_POSSIBLY_UNDONE)] * result_count(request)
+        return writes, [*current, (revision, [_REPLAYED])]
     if read_bytes > max_bytes:
         error = TooLarge(f"a transaction may read {max_bytes} bytes of values, and nothing was written; get fewer keys")
         return writes, [error] * result_count(request)
@@ -168,9 +178,9 @@ def evaluate(
             if key not in missing:
                 writes[key] = None, 0
     if receipts and revision:
-        # The receipt detects a retry. It needs no value, because its revision is that of the transaction. Its expiry
-        # time is ignored, so it takes that of a put, which usually saves the entry a column of expiry times.
-        writes[receipts[0]] = b"", expiry
+        # The receipt detects a retry. Its revision is that of the transaction. Its expiry time is ignored, so it takes
+        # that of a put, which usually saves the entry a column of expiry times.
+        writes[receipts[0]] = b"%d" % restores[-1].epoch if restores else b"", expiry
     return writes, [*current, (revision, [_COMMITTED])]
 
 

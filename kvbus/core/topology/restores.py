@@ -1,0 +1,39 @@
+"""The keys that restores may have replaced. Source: PEER_PROTOCOL.md, "CP frames".
+
+The id of a transaction outlives a restore that undoes the transaction, so a repetition would report writes that are
+gone. The topology document therefore lists the selection of each such restore under an epoch, and a transaction's
+receipt stores the last of these epochs that its leader knew. A restore with a later epoch may have undone it.
+
+The list needs no clock. An entry concerns only the ids from before it, so it has no effect once those have expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+MAX_RESTORES = 64
+"""The entries of one keyspace. Beyond this number, the oldest two are joined into one that covers all keys."""
+
+
+class RestoredKeys(NamedTuple):
+    """Until ``epoch``, a restore may have replaced or deleted any key of ``keyspace`` that starts with ``prefix``."""
+
+    keyspace: str
+    prefix: bytes
+    epoch: int
+
+
+def with_restore(restores: Sequence[RestoredKeys], new: RestoredKeys) -> tuple[RestoredKeys, ...]:
+    """Return ``restores`` followed by ``new``, without the entries that it covers."""
+    others = [each for each in restores if each.keyspace != new.keyspace]
+    own = [each for each in restores if each.keyspace == new.keyspace and not each.prefix.startswith(new.prefix)]
+    if len(own) == MAX_RESTORES:
+        own[:2] = [own[1]._replace(prefix=b"")]
+    return (*others, *own, new)
+
+
+def may_have_replaced(restores: Sequence[RestoredKeys], keys: Collection[bytes], since_epoch: int) -> bool:
+    """Return whether one of a keyspace's ``restores`` after ``since_epoch`` has selected one of ``keys``."""
+    prefixes = tuple(each.prefix for each in restores if each.epoch > since_epoch)
+    return any(key.startswith(prefixes) for key in keys)

@@ -1,0 +1,117 @@
+"""The id of a transaction does not replay after a restore that may have undone the transaction."""
+
+import pytest
+
+from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
+from tests.sim.old_members import run_old_version
+from tests.sim.saved_keyspace import SavedKeyspace
+from tests.sim.switches import cluster, switch
+
+
+def shop(nodes=1):
+    # The tenants share a partition.
+    return cluster("cp", nodes, values={b"anna/balance": b"100", b"ben/balance": b"100"}, placement="one")
+
+
+def pay(client, tenant, event="event"):
+    return client.txn(put={f"{tenant}/balance": "70"}, id=f"{tenant}/{event}")
+
+
+def assert_unknown(client, tenant, event="event"):
+    with pytest.raises(PossiblyUndone, match="new id") as caught:
+        pay(client, tenant, event)
+    assert not caught.value.definite
+
+
+@pytest.mark.parametrize("confirm_deletions", [None, len], ids=["overwrite", "exact"])
+def test_only_earlier_ids_on_restored_keys_stop_replaying(confirm_deletions):
+    world = shop(3)
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna"), pay(client, "ben")
+    saved.restore(prefix=b"anna/", confirm_deletions=confirm_deletions)
+    for name in world.members():
+        assert_unknown(world.client(name), "anna")
+    assert client.get("anna/balance").value == b"100"
+    assert pay(client, "ben").replayed
+    assert [pay(client, "anna", "again").replayed for _ in range(2)] == [False, True]
+    saved.restore(prefix=b"ben/")
+    assert_unknown(client, "anna")
+    assert_unknown(client, "ben")
+    assert pay(client, "anna", "again").replayed
+    assert saved.warnings == []
+
+
+def test_restore_of_missing_keys_leaves_all_ids_valid():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna")
+    saved.restore(if_absent=True)
+    assert pay(client, "anna").replayed
+
+
+def test_transaction_that_commits_during_the_restore_counts_as_undone():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    # The first put stores the restore's marker.
+    saved.client.before["put"] = lambda: pay(client, "anna")
+    saved.restore()
+    assert client.get("anna/balance").value == b"100"
+    assert_unknown(client, "anna")
+
+
+def test_interrupted_restore_counts():
+    def interrupt():
+        raise Unauthorized("the credentials were revoked")
+
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna")
+    saved.client.before["put"] = interrupt
+    with pytest.raises(Unauthorized, match="unfinished"):
+        saved.restore()
+    assert_unknown(client, "anna")
+
+
+def test_restore_counts_after_a_restart_and_a_switch_back_to_cp():
+    world = shop()
+    pay(world.client(), "anna"), pay(world.client(), "ben")
+    switch(world)
+    SavedKeyspace(world).restore(prefix=b"anna/")
+    switch(world)
+    world.kill("n1")
+    world.start("n1")
+    world.timeline.run(10)
+    assert_unknown(world.client(), "anna")
+    assert pay(world.client(), "ben").replayed
+
+
+@pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": "cp"})
+def test_client_with_retry_writes_raises_at_once(kvbus_cluster):
+    with Client.from_url(kvbus_cluster.url(), retry_writes=True) as client:
+        pay(client, "anna")
+        client.admin("record_restore", {"keyspaces": ["default"], "prefix": b"", "epoch": 0})
+        started_at = kvbus_cluster.now()
+        assert_unknown(client, "anna")
+        assert kvbus_cluster.now() - started_at < client.deadline_ms / 1000 / 10
+
+
+def test_repeated_request_and_unknown_keyspace_change_nothing():
+    client = shop().client()
+    fields = {"keyspaces": ["default"], "prefix": b"", "epoch": 0}
+    epoch = client.admin("record_restore", fields)["epoch"]
+    for change in ({}, {"keyspaces": ["missing"], "epoch": epoch}):
+        assert client.admin("record_restore", fields | change)["epoch"] == epoch
+    for change in ({"keyspaces": "default"}, {"prefix": "text"}, {"epoch": "1"}):
+        with pytest.raises(BadRequest):
+            client.admin("record_restore", fields | change)
+
+
+def test_restore_beside_an_old_member_warns_and_starts_no_feature(monkeypatch):
+    run_old_version(monkeypatch, "n3", features=("backup", "rev_base", "txn", "placement"))
+    world = shop(3)
+    saved = SavedKeyspace(world)
+    pay(world.client(), "anna")
+    saved.restore()
+    assert world.client().get("anna/balance").value == b"100"
+    assert ["until all members are upgraded" in each for each in saved.warnings] == [True]
+    assert "restored_keys" not in world.processes["n1"].node.topology.state.features
