@@ -12,7 +12,7 @@ from prometheus_client import Counter
 
 from kvbus.gateway.redis.job import SET, Job, Pending
 from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser, RequestTooLarge
-from kvbus.gateway.redis.replies import RedisError, Reply, encode, encode_in_steps, needs_steps
+from kvbus.gateway.redis.replies import OK, RedisError, Reply, encode, encode_in_steps, needs_steps
 from kvbus.gateway.redis.requests.store import MIN_READ_KEYS
 from kvbus.gateway.redis.service import Service
 from kvbus.gateway.redis.session import Session
@@ -179,9 +179,7 @@ class RedisConnection(asyncio.Protocol):
                 if not arguments:
                     continue
                 name = arguments[0].upper()
-                is_exclusive = (command := SESSION_COMMANDS.get(name)) is not None and (
-                    command.is_exclusive or command.is_exclusive_if(arguments)
-                )
+                is_exclusive = (command := SESSION_COMMANDS.get(name)) is not None and command.is_exclusive
                 if is_exclusive and replies:
                     self._held = arguments
                     break
@@ -232,12 +230,14 @@ class RedisConnection(asyncio.Protocol):
                 self._in_flight_bytes -= reply.request_bytes
                 self._read_keys -= reply.read_keys
                 reply = reply.reply
-            if needs_steps(reply):
+            if reply is OK:
+                data = OK.resp2
+            elif needs_steps(reply):
                 self._encoding = self._encoding or encode_in_steps(reply, is_resp3)
-                if (data := next(self._encoding)) is None:
+                if (encoded := next(self._encoding)) is None:
                     replies[0] = reply
                     break
-                self._encoding = None
+                data, self._encoding = encoded, None
             else:
                 if isinstance(reply, RedisError):
                     self._metrics.errors.labels(_PROTOCOL, reply.code).inc()

@@ -14,7 +14,7 @@ from kvbus.gateway.redis.commands.hashes import hexists, hget, hlen, hmget, hstr
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
 from kvbus.gateway.redis.commands.sets import combine, combine_in_steps, scard, sismember, smismember
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
-from kvbus.gateway.redis.job import Call, Job, Transaction
+from kvbus.gateway.redis.job import SET, Call, Job, Transaction, keys_of
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, REPLY_TOO_LARGE, RedisError, Reply
 from kvbus.gateway.redis.requests.store import COLLECTION_READ_BYTES, MIN_READ_KEYS, Store, Stored
 from kvbus.gateway.redis.scripts.messages import LIMIT_KIND
@@ -35,13 +35,14 @@ _COLLECTION_WEIGHT = 4
 _IGNORE_VALUES = frozenset({delete, exists, ttl, type_, mset, msetnx, setex})
 _ACCEPT_PACKED = _IGNORE_VALUES.union((combine, scard, sismember, smismember, hexists, hget, hlen, hmget, hstrlen))
 """The commands that neither change a set or a hash in place nor return it as a whole."""
+_NOT_READ = Stored(None, None, 0)
 _TOO_MANY_KEYS = f"a script may use {MAX_KEYS} keys, and nothing was written; split its work"
 _TOO_MANY_RUNS = "the script kept using new keys, and nothing was written; pass them in KEYS"
 _TOO_SLOW = "the transaction did not finish within the deadline, and nothing was written; split it if this persists"
 
 
 class Evaluation:
-    """Runs jobs that have the same keys, once for each attempt to commit them.
+    """Runs a group of jobs, once for each attempt to commit them.
 
     Attributes:
         denial: The cluster's ``NOPERM`` for an earlier attempt, which the scripts get for each command that writes.
@@ -49,10 +50,12 @@ class Evaluation:
 
     def __init__(self, store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> None:
         self._store, self._keyspace, self._jobs = store, keyspace, jobs
-        self._keys, self._deadline = jobs[0].keys, jobs[0].deadline
+        self._keys, self._deadline = keys_of(jobs), jobs[0].deadline
         self._attempt = Attempt(self._deadline)
         self._monotonic, self._yield_at = store.clock.monotonic, inf
         self.has_scripts = any(job.has_scripts for job in jobs)
+        # The connections have already limited the number of commands that read at once.
+        self._min_slice_keys = sum(len(job.keys) == 1 and job.kind != SET for job in jobs)
         self._stored: dict[bytes, Stored] = {}
         self.denial: RedisError | None = None
 
@@ -65,23 +68,40 @@ class Evaluation:
         """
         if self.has_scripts and not self._attempt.has_begun:
             await self._admit()
-        count = len(self._keys)
-        is_large = count > MIN_READ_KEYS or count * self._keyspace.collection_bytes > COLLECTION_READ_BYTES
+        # A key that is only overwritten need not be read, unless a script might use it.
+        used = self._keys if self.has_scripts else keys_of([job for job in self._jobs if job.kind != SET])
+        known = dict.fromkeys(self._keys, _NOT_READ) if len(used) < len(self._keys) else None
+        is_large = len(used) > MIN_READ_KEYS or len(used) * self._keyspace.collection_bytes > COLLECTION_READ_BYTES
         needed = _needed_values(self._jobs, _IGNORE_VALUES) if is_large and not self.has_scripts else None
         packable = needed - _needed_values(self._jobs, _ACCEPT_PACKED) if needed else ()
-        self._stored = await self._store.read(self._keyspace, self._keys, self._deadline, needed, packable=packable)
+        self._stored = await self._store.read(
+            self._keyspace, used, self._deadline, needed, known, packable, self._min_slice_keys
+        )
         view, replies = await self._run_jobs()
         if not self.has_scripts:
             return view, replies, []
+        count = len(self._jobs)
         if (outcome := await self._add_undeclared_keys(view, replies)) is not None:
             if self._monotonic() + SHORTEST_ATTEMPT_SECONDS >= self._deadline:
                 # The commit would probably time out, and its outcome would then be unknown.
                 raise ScriptsBusy
             return *outcome, self._attempt.refusals
-        if len(self._jobs) == 1:
+        if count == 1:
             raise RedisError(_TOO_MANY_KEYS, kind=LIMIT_KIND)
-        self._jobs, self._keys = self._jobs[: len(self._jobs) // 2], self._jobs[0].keys
+        self._jobs = self._jobs[: count // 2]
+        self._keys = keys_of(self._jobs)
         return await self.run()
+
+    async def changed_keys(self, view: View) -> list[bytes]:
+        """Read the observed keys again, and return those that have changed.
+
+        If none has, the view shows them at one point in time. Unlike a transaction, this check writes no log entry.
+        """
+        keys = [key for key, entry in view.entries.items() if entry.is_observed]
+        if len(keys) < 2:
+            return []
+        again = await self._store.read(self._keyspace, keys, self._deadline, (), min_slice_keys=self._min_slice_keys)
+        return [key for key in keys if again[key].rev != view.entries[key].rev]
 
     async def run_on_snapshot(self, conflict: TxnConflict) -> list[Reply] | None:
         """Run jobs that have written nothing again, on their keys as they were at the time of ``conflict``.
@@ -121,7 +141,7 @@ class Evaluation:
 
     async def _add_undeclared_keys(self, view: View, replies: list[Reply]) -> tuple[View, list[Reply]] | None:
         """Repeat a void run with further keys until it is valid. Return None if the scripts use too many keys."""
-        declared = frozenset(self._jobs[0].keys)
+        declared = frozenset(keys_of(self._jobs))
         # A wrong guess must not count towards the limit.
         key_count, void_runs = len(declared), 0
         while (attempt := self._attempt).undeclared:
@@ -171,6 +191,7 @@ class Evaluation:
         Raises:
             RedisError: The job has run out of time, and the view must not be committed.
         """
+        self._attempt.job_keys = job.keys
         if isinstance(job.work, Call):
             return await self._run_call(job.work, view)
         if not _check_watches(job.work, view):

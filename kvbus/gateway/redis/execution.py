@@ -1,4 +1,4 @@
-"""The read-modify-write cycle that runs the jobs on one set of keys: read them, run the commands, write the changes."""
+"""The read-modify-write cycle that runs a group of jobs: read their keys, run the commands, write the changes."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from typing import cast
 
-from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
+from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS, TEMPORARY
 from kvbus.client.replies import TxnConflict
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import ClientError, Conflict, QuotaExceeded, TooLarge, Unauthorized
 from kvbus.gateway.redis.evaluation import Evaluation, run
-from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction
+from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction, keys_of
 from kvbus.gateway.redis.replies import RedisError, Reply
 from kvbus.gateway.redis.requests.retries import error_reply
 from kvbus.gateway.redis.requests.store import Store
@@ -25,6 +25,7 @@ _LONGEST_CYCLE_SECONDS = 0.5
 _URGENT_SHARE = 0.25
 """Jobs that have only this part of their time left no longer wait for the turns of other gateways."""
 _CONTENDED = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")
+_NOT_COMMITTED = RedisError("the commit that this read shared with other commands has failed", "TRYAGAIN")
 
 
 class _OutdatedSettings(Exception):
@@ -58,15 +59,19 @@ def refusal(job: Job, keyspace: KeyspaceInfo) -> RedisError | None:
 
 
 async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
-    """Run jobs that have the same keys in order, commit their changes together, and return their replies.
+    """Run jobs in order, commit their changes together, and return their replies.
 
-    If the jobs take long, only the first ones run and get a reply. The caller passes the others again.
+    If the jobs take long or cannot share a commit, only the first ones run and get a reply. The caller passes the
+    others again.
 
     A refusal that depends on the keyspace's settings is confirmed with a node first, because they may be outdated.
 
     Raises:
         ClientError: The keys could not be read.
     """
+    if _is_mixed(jobs) and not (keyspace.is_cp and _share_tag(keys_of(jobs), keyspace)):
+        # The settings have changed since the group was formed.
+        jobs = jobs[:1]
     try:
         refusals = [refusal(job, keyspace) for job in jobs]
         if any(refusals):
@@ -108,10 +113,15 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
         except SETTINGS_ERRORS:
             await _confirm_settings(store, keyspace)
             raise
+        except TooLarge:
+            if not _is_mixed(jobs):
+                raise
+            return await _execute_in_halves(store, keyspace, jobs)
         except RedisError as error:
             store.record_refusal(error)
             return [error.as_reply()]
         jobs = jobs[: len(replies)]
+        is_mixed = _is_mixed(jobs)
         if refusals := refusals + _keyspace_refusals(replies, jobs):
             await _confirm_settings(store, keyspace, refusals)
         written = [key for key, entry in view.entries.items() if entry.is_written]
@@ -121,7 +131,10 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 if keyspace.is_cp and store.clock.monotonic() < urgent_at
                 else []
             )
-            if not lost:
+            if is_mixed and not written:
+                if not (lost := await evaluation.changed_keys(view)):
+                    return replies
+            elif not lost:
                 if _is_one_increment(jobs, view):
                     return await _increment(store, view, jobs)
                 await _write(store, view, jobs, written)
@@ -134,12 +147,13 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                     return snapshot_replies
             lost = _changed_keys(conflict, view)
         except ClientError as error:
-            is_script_denied = evaluation.has_scripts and isinstance(error, Unauthorized)
-            if (isinstance(error, TooLarge | QuotaExceeded) or is_script_denied) and len(jobs) > 1:
-                losses.close()
-                return await _execute_in_halves(store, keyspace, jobs)
             if isinstance(error, SETTINGS_ERRORS):
                 await _confirm_settings(store, keyspace)
+            is_script_denied = evaluation.has_scripts and isinstance(error, Unauthorized)
+            may_spare_some = is_mixed or is_script_denied or isinstance(error, TooLarge | QuotaExceeded)
+            if len(jobs) > 1 and may_spare_some and error.definite and not isinstance(error, TEMPORARY):
+                losses.close()
+                return await _execute_in_halves(store, keyspace, jobs)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
             store.record_refusal(failure)
             if is_script_denied and evaluation.denial is None:
@@ -151,7 +165,13 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
         if store.clock.monotonic() >= (latest_start := deadline - elapsed - SHORTEST_ATTEMPT_SECONDS):
             failure = _CONTENDED
             break
+        if is_mixed:
+            # Many keys would rarely all stay unchanged, and a busy key must not fail the commands on other keys.
+            return await execute(store, keyspace, jobs[: len(jobs) // 2])
         await store.turns.wait(lost, losses, elapsed, min(urgent_at, latest_start))
+    if is_mixed:
+        # The keys were read at different moments, so without the commit the reads would have no order.
+        return [failure if job.writes or failure.code != "UNKNOWN" else _NOT_COMMITTED for job in jobs]
     # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
     return [failure if _needs_commit(job) else await evaluation.run_on_stored(job) for job in jobs]
 
@@ -163,7 +183,7 @@ def _changed_keys(conflict: Conflict, view: View) -> list[bytes]:
 
 
 async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
-    """Run jobs whose common write was rejected, so that only those fail that are too large by themselves."""
+    """Run jobs whose common request was refused, so that only those fail that are refused by themselves."""
     replies: list[Reply] = []
     middle = len(jobs) // 2
     for half in (jobs[:middle], jobs[middle:]):
@@ -175,6 +195,11 @@ async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequenc
         if len(replies) < middle:
             break
     return replies
+
+
+def _is_mixed(jobs: Sequence[Job]) -> bool:
+    """Return whether the jobs differ in their keys. Only a transaction keeps the order of such jobs."""
+    return any(job.keys != jobs[0].keys for job in jobs)
 
 
 def _spreads(job: Job) -> bool:
@@ -191,7 +216,8 @@ def _share_tag(keys: Sequence[bytes], keyspace: KeyspaceInfo) -> bool:
 
 
 def _is_one_increment(jobs: Sequence[Job], view: View) -> bool:
-    return all(job.kind == INCREMENT for job in jobs) and len(view.entries[jobs[0].keys[0]].updates) == 1
+    is_counter = len(view.entries) == 1 and all(job.kind == INCREMENT for job in jobs)
+    return is_counter and len(view.entries[jobs[0].keys[0]].updates) == 1
 
 
 async def _increment(store: Store, view: View, jobs: Sequence[Job]) -> list[Reply]:

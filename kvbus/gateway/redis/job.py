@@ -12,6 +12,8 @@ from kvbus.gateway.redis.scripts.script import Script
 
 GET, SET, INCREMENT, OTHER = range(4)
 """The kinds of jobs. ``SET`` is an unconditional write whose TTL, if it has one, is relative."""
+Queue = bytes | int | tuple[int, bytes]
+"""The name of a queue: a key, or the id of a connection, together with a tag unless the keyspace has only one."""
 
 
 @dataclass(slots=True)
@@ -58,7 +60,9 @@ class Job(Pending):
         value: The value of a job of the kind ``SET``.
         ttl_ms: The TTL of a job of the kind ``SET``.
         deadline: The monotonic time by which the job gets its reply.
-        blockers: The number of its keys on which an earlier job has not finished.
+        tag: The tag that all its keys have, if other keys can have it too.
+        followers: The next job in each of its ``queues``.
+        blockers: The number of its ``queues`` in which an earlier job has not finished.
     """
 
     kind: int
@@ -67,6 +71,10 @@ class Job(Pending):
     value: bytes = b""
     ttl_ms: int | None = None
     deadline: float = 0.0
+    client_id: int = 0
+    tag: bytes | None = None
+    queues: Sequence[Queue] = ()
+    followers: tuple[Job, ...] = ()
     blockers: int = 0
 
     @property
@@ -80,3 +88,8 @@ class Job(Pending):
     @property
     def writes(self) -> bool:
         return any(call.command.writes for call in self.calls)
+
+
+def keys_of(jobs: Sequence[Job]) -> tuple[bytes, ...]:
+    """Return the distinct keys of some jobs."""
+    return jobs[0].keys if len(jobs) == 1 else tuple({key: None for job in jobs for key in job.keys})

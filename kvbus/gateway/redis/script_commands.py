@@ -11,12 +11,11 @@ from kvbus.gateway.redis.commands.table import Command
 from kvbus.gateway.redis.job import Call, Pending
 from kvbus.gateway.redis.replies import OK, RedisError, Reply, unknown_subcommand
 from kvbus.gateway.redis.scripts.cache import ScriptCache, Source
-from kvbus.gateway.redis.scripts.script import Script, possible_keys
+from kvbus.gateway.redis.scripts.script import Script
 from kvbus.gateway.redis.session import Session, SessionCommand
 from kvbus.gateway.redis.view import View
 
 _FIRST_KEY = 3
-_COUNT_DIGITS = 5
 _HAS_LUPA = find_spec("lupa") is not None
 
 
@@ -74,15 +73,7 @@ def _run_in_gateway(view: View, arguments: list[bytes]) -> NoReturn:
     raise AssertionError("a script runs only in a worker")
 
 
-def _declares_no_keys(arguments: list[bytes]) -> bool:
-    """Such a script may use any key, so it can keep its place in a pipeline only by running alone."""
-    count = arguments[2] if len(arguments) > 2 else b""
-    if not count.isdigit() or len(count) > _COUNT_DIGITS:
-        return False
-    return not possible_keys(arguments[_FIRST_KEY : _FIRST_KEY + int(count)])
-
-
-_EVAL = SessionCommand(_eval, -3, in_multi="run", is_exclusive_if=_declares_no_keys)
+_EVAL = SessionCommand(_eval, -3, in_multi="run")
 SCRIPT_COMMANDS: Mapping[bytes, SessionCommand] = {
     **dict.fromkeys((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO"), _EVAL),
     b"SCRIPT": SessionCommand(_manage, -2, is_exclusive=True, in_multi="run"),

@@ -38,7 +38,6 @@ class SessionCommand(NamedTuple):
         is_exclusive: Whether it waits for the connection's earlier replies, and later requests wait for its reply.
         in_multi: What happens after ``MULTI``. The command is run at once (``run``), is run at once but replies as part
             of ``EXEC`` (``queue``), or makes the transaction fail (``reject``).
-        is_exclusive_if: Returns whether a request with these arguments is exclusive although the command is not.
     """
 
     run: Callable[[Session, list[bytes]], Reply | Pending | Awaitable[Reply]]
@@ -46,7 +45,6 @@ class SessionCommand(NamedTuple):
     is_exclusive: bool = False
     needs_user: bool = True
     in_multi: str = "reject"
-    is_exclusive_if: Callable[[list[bytes]], bool] = lambda _arguments: False
 
 
 class Session:
@@ -98,7 +96,7 @@ class Session:
         ):
             call = Call(COMMANDS[name], arguments)
             job = Job(GET, (key,), call) if len(arguments) == 2 else Job(SET, (key,), call, arguments[2])
-            self._database.scheduler.submit(job)
+            self._database.scheduler.submit(job, self.id)
             return job
         try:
             if (command := COMMANDS.get(name)) is None:
@@ -124,7 +122,7 @@ class Session:
         return error.as_reply()
 
     def submit(self, job: Job) -> Job:
-        self.database.scheduler.submit(job)
+        self.database.scheduler.submit(job, self.id)
         return job
 
     def start(self, call: Call) -> Reply | Pending:

@@ -22,8 +22,6 @@ class Tasks:
         task.add_done_callback(self._on_done)
 
     async def cancel_all(self) -> None:
-        # A job that is ready needs one more iteration of the event loop to get its task.
-        await asyncio.sleep(0)
         while self._running:
             for task in self._running:
                 task.cancel()

@@ -355,7 +355,9 @@ def test_retried_write_stays_before_the_next_one(gateway, redis):
     assert redis.pipeline("SET k 1", "APPEND k 2", "GET k") == [OK, 2, b"12"]
 
 
-def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(gateway, redis):
+def test_wait_in_a_queue_counts_towards_the_deadline_only_behind_a_slow_command(gateway, redis, monkeypatch):
+    monkeypatch.setattr(scheduler, "_MAX_GROUP_JOBS", 1)
+
     def take(seconds):
         gateway.loop.now += seconds
         gateway.client.after["txn"] = lambda: take(seconds)

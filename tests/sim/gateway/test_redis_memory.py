@@ -62,7 +62,8 @@ def test_client_that_does_not_read_stops_the_reads(gateway, monkeypatch, value_b
     redis.wait(lambda: redis.received)
     for _ in range(1000):
         gateway.loop.run_until_complete(asyncio.sleep(0))
-    assert 0 < sum(sizes) <= most_keys
+    # Pipelined GET commands read their keys a second time, and keep only the revisions of that read.
+    assert 0 < sum(sizes) / (2 if name == "GET" else 1) <= most_keys
 
     redis.write = write
     gateway.run(redis._protocol.resume_writing)

@@ -1,7 +1,8 @@
-"""Random commands get the same replies from the gateway as from a Redis server."""
+"""Random commands get the same replies from the gateway as from a Redis server, and take effect in the same order."""
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from random import Random
 
@@ -14,7 +15,7 @@ from tests.live.polling import wait_for
 from tests.live.redis_gateway import need, running
 from tests.sim.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 KEYS = [b"a", b"b", b"c"]
 WORDS = [b"0", b"1", b"3", b"-1", b"-2", b"9", b"007", b"1.5", b"f", b"g", b"", b"text"]
@@ -45,6 +46,72 @@ def random_command(random: Random, times: list[bytes]) -> tuple[bytes, ...]:
         options = random.choices(OPTIONS, k=count - abs(command.arity))
         words[abs(command.arity) :] = [word for each in options for word in ([each, time] if each == b"EX" else [each])]
     return tuple(words)
+
+
+class Pipeline:
+    """Random commands on a few keys of each tag, and writes of *markers*, which are keys that are written once."""
+
+    def __init__(self, seed: int, tags: list[str], *, has_undeclared_keys: bool) -> None:
+        self._random, self._seed, self._has_undeclared_keys = Random(seed), seed, has_undeclared_keys
+        self.markers: dict[str, list[str]] = {tag: [] for tag in tags}
+        self.keys = [f"{{{tag}}}{seed}{name}" for tag in tags for name in "abc"]
+        self.commands: list[tuple] = []
+        for _ in range(self._random.choice([2, 10, 60])):
+            tag, kind = self._random.choice(tags), self._random.random()
+            if kind < 0.1:
+                self.commands += [("MULTI",), self._command(tag), self._marker(tag), self._command(tag), ("EXEC",)]
+            elif kind < 0.2:
+                self.commands.append(
+                    (self._random.choice(["MGET", "DEL", "EXISTS"]), *self._random.sample(self.keys, 3))
+                )
+            else:
+                self.commands.append(self._marker(tag) if kind < 0.55 else self._command(tag))
+
+    def _command(self, tag: str) -> tuple:
+        key, other = (f"{{{tag}}}{self._seed}{name}" for name in self._random.sample("abc", 2))
+        value = self._random.choice(["1", "7", "text"])
+        return self._random.choice(
+            [
+                *(("SET", key, value), ("SET", key, value, "NX"), ("GET", key), ("DEL", key), ("INCR", key)),
+                *(("APPEND", key, value), ("HSET", key, "f", value), ("HGET", key, "f"), ("SADD", key, value)),
+                *(("RENAME", key, other), ("MSET", key, value, other, value), ("SET", key, value, "EX", 0)),
+                self._script("return redis.call('incr', key)", key),
+                self._script("return redis.call('del', key)", key),
+                self._script("redis.call('set', key, 5) return redis.call('hget', key, 'f')", key),
+            ]
+        )
+
+    def _marker(self, tag: str) -> tuple:
+        self.markers[tag].append(key := f"{{{tag}}}{self._seed} marker {len(self.markers[tag])}")
+        writes = [("SET", key, 1), ("SET", key, 1, "EX", 9000), ("HSET", key, "f", 1), ("INCR", key), ("SETNX", key, 1)]
+        return self._random.choice([*writes, self._script("return redis.call('set', key, 1)", key)])
+
+    def _script(self, body: str, key: str) -> tuple:
+        """Return a script on ``key``, which it declares, or else hides behind another key or none."""
+        declared = self._random.choice([[key], ["other"], []]) if self._has_undeclared_keys else [key]
+        return "EVAL", f"local key = ARGV[1] {body}", len(declared), *declared, key
+
+
+def without_messages(reply):
+    if isinstance(reply, list):
+        return [without_messages(each) for each in reply]
+    return "error" if isinstance(reply, Error) else reply
+
+
+def disturb(gateway, client, random: Random, keys: list[str]) -> None:
+    """Delay the gateway's requests at random, and cause conflicts by writing the values of ``keys`` again."""
+
+    def disturbed(send):
+        async def call(*arguments, **options):
+            await asyncio.sleep(random.choice([0, 0, 0.002, 0.01]))
+            if random.random() < 0.2 and (value := client.get(key := random.choice(keys), any_type=True).typed_value):
+                client.put(key, value)
+            return await send(*arguments, **options)
+
+        return call
+
+    for name in ("get_many", "put_many", "delete_many", "txn", "incr"):
+        setattr(gateway.client, name, disturbed(getattr(gateway.client, name)))
 
 
 def comparable(name: bytes, reply):
@@ -80,6 +147,7 @@ def reference(tmp_path_factory):
         yield send
 
 
+@pytest.mark.long
 def test_replies_match_those_of_redis(reference):
     with simulated_gateway(simulated_cluster()) as gateway:
         redis = gateway.connect("typed")
@@ -97,6 +165,32 @@ def test_replies_match_those_of_redis(reference):
                 assert found == expected, f"seed {seed}: {ours[index]!r} after {commands[: index + 1]}"
 
 
+@pytest.mark.parametrize(
+    "seeds", [range(30), pytest.param(range(30, 400), marks=pytest.mark.long)], ids=["few", "many"]
+)
+@pytest.mark.parametrize("placement", ["one", "tags"])
+def test_pipelines_take_effect_in_order_as_in_redis(reference, placement, seeds):
+    cluster, keys = simulated_cluster(), []
+    with simulated_gateway(cluster) as gateway, cluster.client(keyspace="typed") as client:
+        client.admin("drop_keyspace", {"name": "typed"})
+        client.admin("keyspace", {"name": "typed", "mode": "cp", "typed": True, "placement": placement})
+        cluster.sleep(3)
+        redis = gateway.connect("typed")
+        disturb(gateway, client, Random(0), keys)
+        for seed in seeds:
+            tags = ["x"] if placement == "one" else ["x", "y", "z"]
+            pipeline = Pipeline(seed, tags, has_undeclared_keys=placement == "one")
+            keys[:] = pipeline.keys
+            commands = [*pipeline.commands, *((name, key) for key in keys for name in ("TYPE", "GET", "HLEN", "SCARD"))]
+            ours, theirs = (without_messages(send(*commands)) for send in (redis.pipeline, reference))
+            assert ours == theirs, f"seed {seed}: {commands}"
+            for markers in pipeline.markers.values():
+                revisions = [client.get(key, any_type=True).rev for key in markers]
+                assert all(revisions), f"seed {seed}"
+                assert revisions == sorted(revisions), f"seed {seed}: {commands}"
+
+
+@pytest.mark.long
 def test_every_command_of_redis_is_served_or_logged_as_refused(reference):
     names = {each[0].upper() for each in reference("COMMAND")[0]} - {*COMMANDS, *SESSION_COMMANDS}
     assert [name for name in names if not unsupported(name).kind] == [b"COMMAND"]

@@ -149,18 +149,21 @@ class Store:
         needed: Collection[bytes] | None = None,
         known: Mapping[bytes, Stored] | None = None,
         packable: Collection[bytes] = (),
+        min_slice_keys: int = 1,
     ) -> dict[bytes, Stored]:
         """Read keys in slices of bounded size.
 
         ``needed`` has the keys whose contents the caller uses, and None means all keys. Every other key that exists
         gets a small value of the right type. ``known`` has the result of an earlier read, which this one extends.
-        The sets and hashes of the keys in ``packable`` may be returned in their compact form.
+        The sets and hashes of the keys in ``packable`` may be returned in their compact form. A slice of them
+        may have ``min_slice_keys`` keys, whatever their size.
 
         Raises:
             TooLarge: The needed values would occupy more memory than a reply may have.
         """
         by_key, step = dict(known or {}), self.max_read_keys
-        typed_step = min(step, COLLECTION_READ_BYTES // keyspace.collection_bytes) if keyspace.is_typed else step
+        affordable = max(min_slice_keys, COLLECTION_READ_BYTES // keyspace.collection_bytes)
+        typed_step = min(step, affordable) if keyspace.is_typed else step
         is_large, size = len(by_key) + len(keys) > typed_step, sum(_memory(each.value) for each in by_key.values())
         # Many keys are read as strings first, so that only their sets and hashes need small slices.
         any_type, unread = keyspace.is_typed and len(keys) <= typed_step, keys
@@ -281,10 +284,12 @@ class Store:
 
         return await retry_each(self.clock, send, keys, deadline, is_repeatable=not keyspace.is_cp)
 
-    async def put_once(self, items: Mapping[bytes, bytes], ttl_ms: int | None, deadline: float) -> None:
-        """Write keys that share a tag in a CP keyspace."""
+    async def put_once(
+        self, items: Mapping[bytes, bytes | tuple[bytes, int | None]], ttl_ms: int | None, size: int, deadline: float
+    ) -> None:
+        """Write keys that share a tag in a CP keyspace. An item may have a TTL of its own."""
         idempotency_key = urandom(ID_BYTES)
-        async with self._reserve(sum(map(len, items.values())), deadline):
+        async with self._reserve(size, deadline):
             await retry(
                 self.clock,
                 lambda timeout_ms: self._client.txn(

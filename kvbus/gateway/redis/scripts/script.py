@@ -27,11 +27,6 @@ class ScriptsBusy(RedisError):
         super().__init__("the gateway is busy with other scripts, and nothing was written", "TRYAGAIN")
 
 
-def possible_keys(names: list[bytes]) -> list[bytes]:
-    """Return the items of ``KEYS`` that can be keys. Libraries also pass other text there, such as an empty prefix."""
-    return [name for name in names if 0 < len(name) <= MAX_KEY_BYTES]
-
-
 @dataclass(slots=True)
 class Attempt:
     """The state that the scripts of one read-modify-write cycle share.
@@ -40,6 +35,7 @@ class Attempt:
         deadline: The monotonic time by which the scripts must start.
         denial: The cluster's ``NOPERM`` for an earlier attempt, which every command that writes now gets.
         has_begun: Whether a script of these jobs has run, so that a refusal would waste that work.
+        job_keys: The keys of the job that is running. The view also has those of the other jobs.
         undeclared: The keys that must be read as well. If there are any, the attempt is void.
         guessed: Further keys that the scripts probably use.
         refusals: The refusals to log, including those that a script has caught.
@@ -48,6 +44,7 @@ class Attempt:
     deadline: float
     denial: RedisError | None = None
     has_begun: bool = False
+    job_keys: tuple[bytes, ...] = ()
     undeclared: dict[bytes, None] = field(default_factory=dict[bytes, None])
     guessed: dict[bytes, None] = field(default_factory=dict[bytes, None])
     refusals: list[KeyspaceRefusal] = field(default_factory=list[KeyspaceRefusal])
@@ -98,7 +95,8 @@ class Script:
 
     @property
     def declared_keys(self) -> list[bytes]:
-        return possible_keys(self.keys or [])
+        """The items of ``KEYS`` that can be keys. Libraries also pass other text there, such as an empty prefix."""
+        return [name for name in self.keys or () if 0 < len(name) <= MAX_KEY_BYTES]
 
     async def run(self, view: View, attempt: Attempt) -> Reply:
         """Run the script and apply its changes to the view, or raise ``ScriptsBusy``."""
@@ -153,7 +151,7 @@ class Script:
                 if key in view.entries
             },
             view.now_ms,
-            () if view.keyspace.placement == "one" else tuple(view.entries),
+            () if view.keyspace.placement == "one" else attempt.job_keys,
             self.guesses,
         )
         # Only the waits have a timeout. Cancelling a run would waste its work and its worker.

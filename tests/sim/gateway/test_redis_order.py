@@ -1,0 +1,137 @@
+"""The commands of one connection keep their order within a tag, although they share requests."""
+
+import asyncio
+
+import pytest
+
+from kvbus.errors import RequestTimeout, Unauthorized
+from kvbus.gateway.redis.requests import store
+from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
+from tests.sim.redis_replies import OK, QUEUED, Fails
+
+
+@pytest.fixture
+def cluster():
+    return simulated_cluster()
+
+
+@pytest.fixture
+def gateway(cluster):
+    with simulated_gateway(cluster, deadline_ms=700) as running:
+        yield running
+
+
+def always(gateway, call, before):
+    """Await ``before`` with the options of each such call."""
+    send = getattr(gateway.client, call)
+
+    async def patched(*arguments, **options):
+        await before(options)
+        return await send(*arguments, **options)
+
+    setattr(gateway.client, call, patched)
+
+
+@pytest.mark.parametrize(("keyspace", "call"), [("one", "txn"), ("tags", "txn"), ("newest", "put_many")])
+def test_a_slow_write_delays_only_its_connection_on_its_tag(gateway, keyspace, call):
+    async def hold_first(options):
+        if not held.is_set():
+            held.set()
+            await released.wait()
+
+    held, released = asyncio.Event(), asyncio.Event()
+    redis, other = gateway.connect(keyspace), gateway.connect(keyspace)
+    always(gateway, call, hold_first)
+    redis.send(packed("SET {t}data 1"))
+    redis.wait(held.is_set)
+    redis.send(packed("SET {t}ready 1") + packed("SET {u}other 1"))
+    assert other.pipeline("SET {t}own 1", "GET {t}own") == [OK, b"1"]
+    assert sorted(other("KEYS *")) == [b"{t}own", *([] if keyspace == "one" else [b"{u}other"])]
+    released.set()
+    assert redis.replies(3) == [OK] * 3
+
+
+@pytest.mark.parametrize("read", ["GET", "STRLEN"])
+def test_a_later_read_does_not_see_an_earlier_state(gateway, cluster, read):
+    send, python = gateway.client.get_many, cluster.client(keyspace="one")
+
+    async def read_in_reverse(keys, **options):
+        gateway.client.get_many = send
+        later = await send(keys[1:], **options)
+        python.put("data", "1")
+        python.put("ready", "1")
+        return await send(keys[:1], **options) + later
+
+    gateway.client.get_many = read_in_reverse
+    assert gateway.connect().pipeline(f"{read} ready", f"{read} data") == [b"1" if read == "GET" else 1] * 2
+    assert "txn" not in gateway.client.calls
+
+
+@pytest.mark.parametrize("declared", [[], ["tag"]])
+def test_a_script_keeps_its_place_on_keys_that_it_does_not_declare(gateway, declared):
+    script = ("EVAL", "return redis.call('getdel', 'page')", len(declared), *declared)
+    assert gateway.connect().pipeline("SET page old", script, "SET page new", "GET page") == [OK, b"old", OK, b"new"]
+
+
+def test_a_script_may_not_use_the_keys_of_its_neighbours_with_another_placement(gateway):
+    script = ("EVAL", "return redis.call('get', '{t}a')", 1, "{t}b")
+    assert gateway.connect("tags").pipeline("SET {t}a 1", script) == [OK, Fails("^CROSSSLOT")]
+
+
+def test_a_mixed_pipeline_shares_one_commit(gateway):
+    script = ("EVAL", "return redis.call('incr', KEYS[1])", 1, "n")
+    commands = ["SET a 1", "HSET h f 1", "GET a", script, "MULTI", "INCR m", "EXEC", "SET b 1 EX 50", "TTL b"]
+    assert gateway.connect("typed").pipeline(*commands) == [OK, 1, b"1", 1, OK, QUEUED, [1], OK, 50]
+    assert [each for each in gateway.client.calls if each != "hello"] == ["get_many", "txn"]
+
+
+def test_sets_that_share_a_commit_keep_their_own_ttls(gateway):
+    redis = gateway.connect()
+    assert redis.pipeline("SET a 1 EX 50", "SET b 1", "SET c 1 EX 70", "SET d 1 EX 90", "SET d 2") == [OK] * 5
+    assert redis.pipeline(*(f"TTL {key}" for key in "abcd")) == [50, -1, 70, -1]
+
+
+@pytest.mark.parametrize("neighbour", ["SET {} 1", "SETNX {} 1"])
+def test_a_value_that_the_nodes_refuse_does_not_fail_its_neighbours(gateway, cluster, neighbour):
+    cluster.client().admin("keyspace", {"name": "one", "value_bytes": 50_000})
+    redis = gateway.connect()
+    assert redis("GET a") is None
+    cluster.client().admin("keyspace", {"name": "one", "value_bytes": 20_000})
+    redis.pipeline(neighbour.format("a"), ("SET", "large", bytes(30_000)), neighbour.format("b"))
+    assert redis("MGET a large b") == [b"1", None, b"1"]
+
+
+def test_reads_succeed_between_writes_that_the_role_does_not_allow(gateway):
+    async def deny(options):
+        raise Unauthorized("the role is read")
+
+    redis = gateway.connect()
+    assert redis.pipeline("SET a 1", "SET b 2") == [OK, OK]
+    always(gateway, "txn", deny)
+    assert redis.pipeline("GET a", "SET b 3", "GET b") == [b"1", Fails("^NOPERM"), b"2"]
+
+
+def test_reads_that_are_too_large_together_succeed(gateway, monkeypatch):
+    redis, keys = gateway.connect("typed"), [f"k{number}" for number in range(12)]
+    assert redis.pipeline(*(("SET", key, bytes(100)) for key in keys)) == [OK] * 12
+    monkeypatch.setattr(store, "COLLECTION_READ_BYTES", 1)
+    monkeypatch.setattr(store, "MAX_REPLY_BYTES", 500)
+    script = "return #redis.call('get', KEYS[1])"
+    assert redis.pipeline(*(("EVAL", script, 2, key, key + "x") for key in keys)) == [100] * 12
+
+
+def test_a_key_that_keeps_changing_does_not_fail_the_commands_before_it(gateway, cluster):
+    async def interfere(options):
+        cluster.client(keyspace="one").put("hot", "1")
+
+    always(gateway, "txn", interfere)
+    assert gateway.connect().pipeline("APPEND a x", "APPEND b x", "APPEND hot x") == [1, 1, Fails("^TRYAGAIN other")]
+
+
+def test_a_read_is_not_answered_from_a_commit_with_an_unknown_outcome(gateway):
+    async def time_out(options):
+        gateway.loop.now += options["deadline_ms"] / 1000
+        raise RequestTimeout("no reply")
+
+    always(gateway, "txn", time_out)
+    assert gateway.connect().pipeline("APPEND a x", "GET b") == [Fails("^UNKNOWN"), Fails("^TRYAGAIN")]
