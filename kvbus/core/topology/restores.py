@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from kvbus.core.placement.tags import prefix_tag
+
 MAX_RESTORES = 64
 """The entries of one keyspace. Beyond this number, the oldest two are joined into one that covers all keys."""
 
@@ -37,3 +39,10 @@ def may_have_replaced(restores: Sequence[RestoredKeys], keys: Collection[bytes],
     """Return whether one of a keyspace's ``restores`` after ``since_epoch`` has selected one of ``keys``."""
     prefixes = tuple(each.prefix for each in restores if each.epoch > since_epoch)
     return any(key.startswith(prefixes) for key in keys)
+
+
+def may_have_replaced_tag(restores: Sequence[RestoredKeys], tag: bytes, since_epoch: int) -> bool:
+    """Return whether one of those restores can have selected a key with ``tag``. All keys may share the empty tag."""
+    return any(
+        each.epoch > since_epoch and (not tag or prefix_tag("tags", each.prefix) in (None, tag)) for each in restores
+    )

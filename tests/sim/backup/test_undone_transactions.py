@@ -1,5 +1,7 @@
 """The id of a transaction does not replay after a restore that may have undone the transaction."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
@@ -115,3 +117,20 @@ def test_restore_beside_an_old_member_warns_and_starts_no_feature(monkeypatch):
     assert world.client().get("anna/balance").value == b"100"
     assert ["until all members are upgraded" in each for each in saved.warnings] == [True]
     assert "restored_keys" not in world.processes["n1"].node.topology.state.features
+
+
+@pytest.mark.parametrize(("prefix", "is_undone"), [(b"{anna}/order/", True), (b"{an", True), (b"{ben}/", False)])
+def test_repetition_that_writes_nothing_counts_every_restore_that_can_select_its_tag(prefix, is_undone):
+    def checkout(t):
+        if t.get("{anna}/cart") is not None:
+            t.delete("{anna}/cart"), t.put("{anna}/order/1", "tea")
+
+    world = cluster(
+        "cp", 1, values={b"{anna}/cart": b"tea", b"{anna}/order/0": b"", b"{ben}/cart": b""}, placement="tags"
+    )
+    saved, client = SavedKeyspace(world), world.client()
+    client.transact(checkout, id="checkout")
+    saved.restore(prefix=prefix, confirm_deletions=len)
+    with pytest.raises(PossiblyUndone) if is_undone else nullcontext():
+        client.transact(checkout, id="checkout")
+    assert client.exists("{anna}/order/1") is not is_undone

@@ -12,13 +12,13 @@ As in other requests, revisions appear only in ``expected`` and as the first ite
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from struct import Struct, pack
+from struct import Struct
 from typing import cast
 
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import tag_of
-from kvbus.core.topology.restores import RestoredKeys, may_have_replaced
+from kvbus.core.topology.restores import RestoredKeys, may_have_replaced, may_have_replaced_tag
 from kvbus.core.transaction import Transaction, TransactionCall, Write
 from kvbus.errors import BadRequest, ClientError, Conflict, PossiblyUndone, TooLarge
 from kvbus_modes.cp.frames import OperationResult, Success
@@ -34,6 +34,7 @@ _ACTION = Struct("<BQ")
 """The start of a key's row: the flags and the TTL. The value of a put follows."""
 _GET, _PUT, _DELETE, _KEEP_TTL = 1, 2, 4, 8
 _COMMITTED, _REPLAYED, _CONFLICT = b"committed", b"replayed", b"conflict"
+_TAG_LENGTH = Struct("<I")
 _NO_WRITE = Write(None)
 _UNUSED_KEY = b"\x00kvbus-retired "
 _DISPLAYED_KEY_BYTES = 64
@@ -90,7 +91,7 @@ def build_request(transaction: Transaction, keyspace: Keyspace, head: bytes, gro
         # Prefix the idempotency id with the hash tag, because transactions on other tags in the same partition may use
         # the same id.
         tag = tag_of(keyspace.placement, transaction.keys[0])
-        scoped_id = pack("<I", len(tag)) + tag + transaction.once
+        scoped_id = _TAG_LENGTH.pack(len(tag)) + tag + transaction.once
     keys = [*map(head.__add__, transaction.keys)]
     if transaction.retires_id:
         # Every leader, even one of an older version, records the id if the transaction deletes a key that is missing.
@@ -160,7 +161,7 @@ def evaluate(
             current[at] = current[at][0], []
     if receipt:
         revision, (restore_epoch,) = read_receipt(receipt)
-        if may_have_replaced(restores, [key[len(request.head) :] for key in keys], int(restore_epoch or 0)):
+        if _may_be_undone(request, restores, int(restore_epoch or 0)):
             return writes, [PossiblyUndone(_POSSIBLY_UNDONE)] * result_count(request)
         return writes, [*current, (revision, [_REPLAYED])]
     if read_bytes > max_bytes:
@@ -182,6 +183,19 @@ def evaluate(
         # that of a put, which usually saves the entry a column of expiry times.
         writes[receipts[0]] = b"%d" % restores[-1].epoch if restores else b"", expiry
     return writes, [*current, (revision, [_COMMITTED])]
+
+
+def _may_be_undone(repetition: Txn, restores: Sequence[RestoredKeys], since_epoch: int) -> bool:
+    """Return whether a restore may have undone the transaction that had the same id.
+
+    A receipt has no keys, so those of the repetition stand in for them. A function that finds its work done may write
+    nothing, and then only the tag is known. The exception is a key that is its own tag, which has no companions.
+    """
+    keys, scoped_id = [key[len(repetition.head) :] for key in repetition.keys], repetition.scoped_id or b""
+    tag = scoped_id[_TAG_LENGTH.size :][: _TAG_LENGTH.unpack_from(scoped_id)[0]]
+    if tag in keys or any(action[0] & (_PUT | _DELETE) for action in repetition.actions):
+        return may_have_replaced(restores, keys, since_epoch)
+    return may_have_replaced_tag(restores, tag, since_epoch)
 
 
 def settle(call: TransactionCall, results: Sequence[OperationResult]) -> None:
