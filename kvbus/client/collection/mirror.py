@@ -30,6 +30,8 @@ class MirrorState(Mapping[Key, T]):
         # Each value is kept with its change, from which every reader gets a new object. If the change cannot be
         # decoded, the value is None, and every reader gets a new error.
         self._values: dict[Key, tuple[T | None, Change]] = {}
+        # The last valid state of each key that has siblings, for a mirror that skips an invalid value after them.
+        self._before_siblings: dict[Key, tuple[T | None, Change] | None] = {}
         # The time up to which the watch has received all changes, and the time up to which they have been applied.
         self._received_at = self._applied_at = 0.0
         # The process in which the mirror is running, or None before and after its block.
@@ -98,6 +100,7 @@ class MirrorState(Mapping[Key, T]):
         if self._process == os.getpid():
             raise RuntimeError("this mirror is in use; call mirror() for each with block")
         self._values, self._failure, self._clock = {}, None, clock
+        self._before_siblings = {}
         self._applied_at = clock()
 
     def _attach(self, watch: Watch) -> None:
@@ -126,17 +129,20 @@ class MirrorState(Mapping[Key, T]):
         return stored.key is None
 
     def _update(self, key: Key, stored: Change) -> None:
+        previous = self._before_siblings.pop(key, self._values.get(key))
         try:
             value = self._decode.value(key, stored)
-        except (InvalidValue, Siblings) as error:
-            if self._decode.skips and isinstance(error, InvalidValue):
-                raise
-            self._values[key] = None, stored
-            return
-        if value is None:
+            held = None if value is None else (value, stored)
+        except Siblings:
+            held, self._before_siblings[key] = (None, stored), previous
+        except InvalidValue as error:
+            held = previous if self._decode.skips else (None, stored)
+            if self._decode.skips:
+                skip_or_raise(error, skips=True)
+        if held is None:
             self._values.pop(key, None)
         else:
-            self._values[key] = value, stored
+            self._values[key] = held
 
     def _fail(self, error: Exception) -> None:
         _log.error("a mirror has stopped, so reading it now raises RuntimeError: %s", error)

@@ -30,18 +30,19 @@ _RULES = ("function", "strip_whitespace", "to_lower", "to_upper")
 class Cause(Enum):
     """Why a part of a value comes back different. Each value is the remedy."""
 
-    SECRET = "give the secret a field_serializer that returns get_secret_value(), or declare it with exclude=True"
+    SECRET = "give the secret a field_serializer that returns get_secret_value(), or a default and exclude=True"
     CLASS = "declare a discriminated union of the classes, in which a Literal field names each class"
     TYPE = "declare its type, or convert it before the put"
     FLOAT = "JSON has no infinity or NaN; use None, or set the model's ser_json_inf_nan"
     BYTES = 'set ser_json_bytes="base64" and val_json_bytes="base64" in the pydantic config of the class'
     KEYS = "declare the key and its type, as in dict[int, str], and use no two keys that have the same text in JSON"
     ALIAS = "set validate_by_name=True in the model's config"
-    OMITTED = "make the model's serializer write it, or declare it with exclude=True"
+    OMITTED = "make the model's serializer write it, or give it a default and exclude=True"
+    ADDED = "the type adds this key when it loads the value, so include it before the put"
     SERIALIZER = "round it in a validator instead of a serializer, and mask it only for display"
     VALIDATOR = (
-        "set validate_assignment=True in the model's config or normalise it before the put, and make its validators "
-        "leave a valid value unchanged"
+        "normalise it before the put, as validate_assignment=True in the model's config does for an assignment, and "
+        "make its validators leave a valid value unchanged"
     )
     DERIVED = (
         "if it is derived, use a property, computed_field or dataclasses.replace; if it holds state, make it an "
@@ -124,7 +125,7 @@ class Comparison:
             if key in self._schema.excluded_keys:
                 continue
             if key not in original or key not in loaded:
-                found.append(Difference((f"[{key!r}]",), Cause.KEYS if key in original else Cause.OTHER, key, key))
+                found.append(Difference((f"[{key!r}]",), Cause.KEYS if key in original else Cause.ADDED, key, key))
             elif inner := self.differences(original[key], loaded[key]):
                 found += _below(f"[{key!r}]", inner)
         return found

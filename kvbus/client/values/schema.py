@@ -23,12 +23,14 @@ class Record:
 
     Attributes:
         fields: The schema of each field that pydantic knows.
+        computed: The names and aliases of the computed fields, which are never stored.
         compared: The fields that must come back equal. The schema of one that pydantic does not know is empty.
         flat_fields: The fields that cannot hold a record, so that ``==`` finds every difference.
         flat_state: If all fields are flat, a function that returns the state of an instance for ``==``.
     """
 
     fields: Mapping[str, Node]
+    computed: frozenset[str]
     compared: Mapping[str, Node]
     flat_fields: frozenset[str]
     flat_state: Callable[[Any], object] | None
@@ -113,11 +115,14 @@ def _is_flat(node: Node) -> bool:
 
 
 def _record(node: Node) -> Record:
-    inner = node["schema"]
+    inner, members = node["schema"], dict[str, Any]()
     if node.get("root_model"):
         fields: Mapping[str, Node] = {"root": inner}
     else:
-        fields = next((_fields(each) for each in nodes(inner) if each["type"] in _FIELD_LISTS), dict[str, Node]())
+        members.update(next((each for each in nodes(inner) if each["type"] in _FIELD_LISTS), members))
+        fields = _fields(members) if members else {}
+    derived: list[Node] = members.get("computed_fields") or []
+    computed = frozenset(each[key] for each in derived for key in ("property_name", "alias") if key in each)
     compared = {name: field for name, field in fields.items() if not field.get("serialization_exclude")}
     for each in dataclass_fields(node["cls"]) if node["type"] == "dataclass" else ():
         if not (each.init or each.compare):
@@ -127,9 +132,9 @@ def _record(node: Node) -> Record:
             compared[each.name] = {}
     flat_fields = frozenset(name for name, field in compared.items() if _is_flat(field))
     if not compared or not _is_flat(inner) or node.get("config", {}).get("extra_fields_behavior") == "allow":
-        return Record(fields, compared, flat_fields, None)
+        return Record(fields, computed, compared, flat_fields, None)
     # Reading a model's deprecated field as an attribute would warn.
-    return Record(fields, compared, flat_fields, vars if node["type"] == "model" else attrgetter(*compared))
+    return Record(fields, computed, compared, flat_fields, vars if node["type"] == "model" else attrgetter(*compared))
 
 
 def _fields(node: Node) -> Mapping[str, Node]:

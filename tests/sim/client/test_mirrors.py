@@ -96,6 +96,9 @@ async def test_a_mirror_that_skips_invalid_values_keeps_the_previous_ones(kvbus_
             assert (mirror["a"], mirror["c"]) == (1, 5)
             with pytest.raises(Siblings):
                 mirror.get("b")
+            await client.put("n/b", "private")
+            await asyncio.sleep(1)
+            assert mirror["b"] == 2
     assert [name in caplog.text for name in ("'a'", "'c'", "no key", "private")] == [True] * 3 + [False]
 
 

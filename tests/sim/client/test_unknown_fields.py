@@ -4,11 +4,11 @@ import json
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import count
-from typing import Annotated
+from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, AliasPath, BaseModel, Field, RootModel, model_validator
+from pydantic import AfterValidator, AliasPath, BaseModel, Field, RootModel, computed_field, model_validator
 from typing_extensions import TypedDict
 
 from kvbus import InvalidValue
@@ -241,3 +241,42 @@ def test_stored_data_loads_after_either_remedy(client):
     modified(client, Order, SHIPPED, lambda old: changed(old, item="jam"))
     assert client.collection("v/", WithState).get("a") == WithState("jam", ["created", "shipped"])
     assert client.collection("v/", WithProperty).get("a") == WithProperty("jam")
+
+
+class Line(BaseModel):
+    quantity: int
+
+    @computed_field(alias="Total")
+    @property
+    def total(self) -> int:
+        return 5 * self.quantity
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+
+
+class Bank(BaseModel):
+    kind: Literal["bank"] = "bank"
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "change", "expected"),
+    [
+        (Line, {"quantity": 1, "total": 5, "note": ""}, lambda _: Line(quantity=3), {"quantity": 3, "note": ""}),
+        (Line, {"quantity": 1, "Total": 5}, lambda _: Line(quantity=3), {"quantity": 3}),
+        (Card | Bank, {"kind": "card", "number": "1"}, lambda _: Bank(), {"kind": "bank"}),
+        (
+            dict[str, Person],
+            {"a": ANNA, "b": BEN},
+            lambda old: deepcopy({"a": old["b"], "b": old["a"]}),
+            {"a": BEN, "b": ANNA},
+        ),
+    ],
+    ids=["computed field", "its alias", "another class", "copies that have moved"],
+)
+def test_modify_gives_a_record_no_field_that_is_not_its_own(kvbus_cluster, kind, stored, change, expected):
+    client = kvbus_cluster.client()
+    client.put("n/a", json.dumps(stored))
+    client.collection("n/", kind).modify("a", change)
+    assert json.loads(client.get("n/a").value) == expected

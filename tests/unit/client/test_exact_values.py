@@ -357,7 +357,7 @@ def reloaded(kind, value, **options):
         (Basket, changed(Basket([1]), prices=[2]), "total of Basket.*property, computed_field or dataclasses.replace"),
         (Job, changed(Job(), attempts=3), "attempts of Job.*ordinary field"),
         (list[Voucher], [changed(Voucher(amount=50), balance=30)], r"\[0\].balance.*ordinary field"),
-        (Voucher, changed(Voucher(amount=50), limits={}), r"limits\['daily'\].*ordinary field"),
+        (Voucher, changed(Voucher(amount=50), limits={}), r"limits\['daily'\].*include it"),
         (Voucher, changed(Voucher(amount=50), code="private"), "code of Voucher.*validate_assignment=True"),
         (Shouting, changed(Shouting(), text="private"), "text of Shouting.*validate_assignment=True"),
         (Sorted, changed(Sorted(), payments=[Payment(cents=2), Payment(cents=1)]), "cents.*validate_assignment=True"),
