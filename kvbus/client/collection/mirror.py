@@ -129,16 +129,17 @@ class MirrorState(Mapping[Key, T]):
         return stored.key is None
 
     def _update(self, key: Key, stored: Change) -> None:
-        previous = self._before_siblings.pop(key, self._values.get(key))
+        held = self._before_siblings.pop(key, self._values.get(key))
         try:
             value = self._decode.value(key, stored)
             held = None if value is None else (value, stored)
         except Siblings:
-            held, self._before_siblings[key] = (None, stored), previous
+            held, self._before_siblings[key] = (None, stored), held
         except InvalidValue as error:
-            held = previous if self._decode.skips else (None, stored)
             if self._decode.skips:
                 skip_or_raise(error, skips=True)
+            else:
+                held = None, stored
         if held is None:
             self._values.pop(key, None)
         else:
