@@ -72,7 +72,7 @@ class Listing(Generic[T]):
             if self._previous is not None and (position > self._previous) == self._reverse:
                 raise BadRequest(
                     f"the keys are not sorted, because the keyspace {self._view.keyspace} has the placement keys; use "
-                    "a keyspace that was added with --placement tags, or sort all items() of the first part"
+                    "a keyspace that was added with --placement tags, or omit limit"
                     if self._has_parts
                     else "with hash_tag=True, only the keys that have the same first part are sorted; pass that part, "
                     "as in page(('acme',), reverse=True)"
@@ -94,6 +94,8 @@ class Listing(Generic[T]):
         """Fill one page from the pages of a scan, which may be short or empty."""
         if self._missing is None:
             raise ValueError("limit must be an integer above 0; to list all keys, use items()")
+        # The following pages have the remaining keys, so the limit omits none, whatever their order.
+        self._expects_order &= self._reverse
         # A scan can continue from the position of another scan, and would then omit keys. A page's cursor therefore
         # begins with a checksum of what it lists.
         listed = self._view.keyspace.encode() + self._prefix

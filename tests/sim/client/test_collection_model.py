@@ -112,9 +112,6 @@ class Model:
             return
         expected = keys if method == "keys" else [(key, self.values[key]) for key in keys]
         limit = rng.randint(1, 6)
-        if method == "page" and self.hash_tag and parts and not is_sorted:
-            # The call fails as soon as it finds two keys out of order.
-            return
         if method == "page":
             found = await self.pages(parts, limit, order)
         elif is_sorted and rng.random() < 0.5:

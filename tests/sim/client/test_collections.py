@@ -177,7 +177,6 @@ def test_siblings_raise_unless_the_collection_merges_them(client, prefix):
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
     keys=st.sets(st.tuples(st.sampled_from(["a", "ab", "a#", ""]), st.integers(-20, 20)), max_size=24),
@@ -206,7 +205,6 @@ def test_paging_returns_every_key_once(client, keyspace, keys, deleted, limit, h
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
-@pytest.mark.filterwarnings("ignore:hash_tag=True has no effect")
 def test_no_cursor_leads_to_the_keys_of_another_tenant(client, prefix, keyspace):
     numbers = client.collection(prefix, int, keyspace=keyspace, hash_tag=True)
     for key in [(tenant, number) for tenant in "abc" for number in range(4)]:
@@ -355,10 +353,9 @@ def test_bounds_apply_to_string_keys(client, prefix):
 def test_only_a_whole_listing_works_if_the_placement_ignores_the_hash_tag(client, prefix):
     log = client.collection(prefix, int, keyspace="cp-keys", hash_tag=True)
     log.put_many({("acme", number): number for number in range(12)})
-    assert len(list(log.keys(("acme",)))) == 12
-    for call in (lambda: log.page(("acme",)), lambda: list(log.items(("acme",), limit=10))):
-        with pytest.raises(BadRequest, match="cp-keys has the placement keys"):
-            call()
+    assert len(log.page(("acme",)).items) == len(list(log.keys(("acme",)))) == 12
+    with pytest.raises(BadRequest, match="cp-keys has the placement keys"):
+        list(log.items(("acme",), limit=10))
 
 
 def test_listings_can_skip_invalid_values_and_foreign_keys(client, prefix, caplog):

@@ -226,7 +226,7 @@ def keep_writing(world, client, seconds):
     """Return the outcome of the last write."""
     end = world.timeline.now + seconds
     while world.timeline.now < end:
-        (outcome,) = client.put_many({b"key": b""})
+        (outcome,) = client.put_many({b"key": b""}, raise_on_error=False)
         world.timeline.run(0.2)
     return outcome
 
