@@ -1,8 +1,9 @@
 """Carries the stored fields that a type does not know through ``modify``.
 
-Each such field belongs to a JSON object. It follows the record that was loaded from that object, or an equal copy,
-wherever the function moves it. Otherwise it passes to the record of the same class that takes its place. The items of a
-list cannot be matched in this way, because a validator may have reordered them, so an unchanged list is kept whole.
+Each such field belongs to a JSON object. It follows the record that was loaded from that object, wherever the function
+moves it, and otherwise passes to the record of the same class that takes its place. Equal known fields do not identify
+a record, so a copy counts as a new one. The items of a list cannot be matched in this way, because a validator may have
+reordered them, so an unchanged list is kept whole.
 """
 
 from __future__ import annotations
@@ -50,20 +51,17 @@ def keep_unknown(codec: PydanticJson, value: object, stored: bytes, olds: list[S
     written = {"": json.loads(stored)}
     news = [*_walk(codec.schema, {"": value}, written, written, ())]
     by_id, surviving = {id(old.value): old for old in olds}, {id(new.value) for new in news}
-    replaced, by_content = defaultdict[_Path, list[StoredObject]](list), dict[tuple[type, str], StoredObject]()
+    replaced = defaultdict[_Path, list[StoredObject]](list)
     for old in olds:
         if id(old.value) not in surviving:
             replaced[old.path].append(old)
-            by_content[_content(old)] = old
     # A field of one class is tried in all its records at once, so that the number of loads stays small.
     fields = defaultdict[tuple[type, str], dict[_Path, object]](dict)
     for new in news:
+        own = by_id.get(id(new.value), new)
         # Only siblings give one place several records.
         here = [old for old in replaced[new.path] if _are_related(type(old.value), type(new.value))]
-        own = by_id.get(id(new.value))
-        if own is None and all(old.written != new.written for old in here):
-            own = by_content.get(_content(new))
-        for old in here if own is None else [own, *here] if own.path == new.path else [own]:
+        for old in [own, *here] if own.path == new.path else [own]:
             for name, kept in old.kept.items():
                 if new.written.get(name, _ABSENT) == old.written.get(name, _ABSENT):
                     fields[type(new.value), name].setdefault((*new.path, name), kept)
@@ -75,10 +73,6 @@ def keep_unknown(codec: PydanticJson, value: object, stored: bytes, olds: list[S
         if _loads_alike(codec, stored, longer := _with(result, field)):
             result = longer
     return result
-
-
-def _content(each: StoredObject) -> tuple[type, str]:
-    return type(each.value), json.dumps(each.written)
 
 
 def _are_related(one: type, other: type) -> bool:

@@ -269,11 +269,11 @@ class Bank(BaseModel):
         (
             dict[str, Person],
             {"a": ANNA, "b": BEN},
-            lambda old: deepcopy({"a": old["b"], "b": old["a"]}),
-            {"a": BEN, "b": ANNA},
+            lambda _: {"a": Person("Ben"), "b": Person("Ben")},
+            {"a": ANNA | {"name": "Ben"}, "b": BEN},
         ),
     ],
-    ids=["computed field", "its alias", "another class", "copies that have moved"],
+    ids=["computed field", "its alias", "another class", "equal known fields"],
 )
 def test_modify_gives_a_record_no_field_that_is_not_its_own(kvbus_cluster, kind, stored, change, expected):
     client = kvbus_cluster.client()
