@@ -89,6 +89,13 @@ _SINCE_0_10 = [
         _REFUSED,
         "A put stores a value only if it reads back equal",
     ),
+    Break(r"\w+: client\.\w+_many\(", r'\["raises', "raises", "Batches raise their first error"),
+    Break(
+        r"bank: collection.page\(\)|unsorted.items\(",
+        ".* and warns$",
+        _ACCEPTED,
+        "A listing that needs an order fails without one",
+    ),
     Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap"),
 ]
 
