@@ -41,8 +41,8 @@ def may_have_replaced(restores: Sequence[RestoredKeys], keys: Collection[bytes],
     return any(key.startswith(prefixes) for key in keys)
 
 
-def may_have_replaced_tag(restores: Sequence[RestoredKeys], tag: bytes, since_epoch: int) -> bool:
-    """Return whether one of those restores can have selected a key with ``tag``. All keys may share the empty tag."""
-    return any(
-        each.epoch > since_epoch and (not tag or prefix_tag("tags", each.prefix) in (None, tag)) for each in restores
-    )
+def may_have_replaced_tag(restores: Sequence[RestoredKeys], placement: str, tag: bytes, since_epoch: int) -> bool:
+    """Return whether one of those restores can have selected any key with ``tag``."""
+    if placement == "keys":
+        return may_have_replaced(restores, [tag], since_epoch)
+    return any(each.epoch > since_epoch and prefix_tag(placement, each.prefix) in (None, tag) for each in restores)

@@ -153,6 +153,7 @@ class Topology:
         self.dropped_spaces = frozenset(each.space for each in state.dropped)
         self.lost_groups = frozenset(state.losses.groups_with(Outcome.LOST))
         self.origin_spaces = origin_spaces(state)
+        self.placements = {each.space: each.placement for each in state.keyspaces}
         self.restores: dict[int, list[RestoredKeys]] = {}
         for each in state.restores:
             self.restores.setdefault(space_of(each.keyspace, state.generation_of(each.keyspace)), []).append(each)

@@ -120,17 +120,26 @@ def test_restore_beside_an_old_member_warns_and_starts_no_feature(monkeypatch):
 
 
 @pytest.mark.parametrize(("prefix", "is_undone"), [(b"{anna}/order/", True), (b"{an", True), (b"{ben}/", False)])
-def test_repetition_that_writes_nothing_counts_every_restore_that_can_select_its_tag(prefix, is_undone):
+@pytest.mark.parametrize("cart", [b"{anna}/cart", b"anna"])
+def test_repetition_that_writes_nothing_counts_every_restore_that_can_select_its_tag(cart, prefix, is_undone):
     def checkout(t):
-        if t.get("{anna}/cart") is not None:
-            t.delete("{anna}/cart"), t.put("{anna}/order/1", "tea")
+        if t.get(cart) is not None:
+            t.delete(cart), t.put("{anna}/order/1", "tea")
 
-    world = cluster(
-        "cp", 1, values={b"{anna}/cart": b"tea", b"{anna}/order/0": b"", b"{ben}/cart": b""}, placement="tags"
-    )
+    world = cluster("cp", 1, values={cart: b"tea", b"{anna}/order/0": b"", b"{ben}/cart": b""}, placement="tags")
     saved, client = SavedKeyspace(world), world.client()
     client.transact(checkout, id="checkout")
     saved.restore(prefix=prefix, confirm_deletions=len)
     with pytest.raises(PossiblyUndone) if is_undone else nullcontext():
         client.transact(checkout, id="checkout")
     assert client.exists("{anna}/order/1") is not is_undone
+
+
+def test_repetition_that_writes_nothing_has_only_its_own_key_under_the_placement_keys():
+    world = cluster("cp", 1, values={b"anna/balance": b"100", b"ben/balance": b"100"})
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna"), pay(client, "ben")
+    saved.restore(prefix=b"anna/")
+    assert client.txn(get=["ben/balance"], id="ben/event").replayed
+    with pytest.raises(PossiblyUndone):
+        client.txn(get=["anna/balance"], id="anna/event")

@@ -39,7 +39,7 @@ class Leader:
         self.replica, self.term = leader_with_commit()
         limits = SimpleNamespace(transaction_bytes=1 << 20)
         receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
-        self.topology = SimpleNamespace(restores={})
+        self.topology = SimpleNamespace(restores={}, placements={})
         self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits)
 
     def propose(self, *requests, time_ms=NOW_MS):

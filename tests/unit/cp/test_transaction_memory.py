@@ -25,7 +25,7 @@ def delete_all(expected_revision, reads=(), max_bytes=MAX_BYTES):
     transaction = SimpleNamespace(keys=KEYS, expected=expected, writes=writes, reads=reads, once=None, retires_id=False)
     request = build_request(transaction, Keyspace(name="k"), b"", 0, 1000)
     records = PendingRecords([], INDEX, lambda keys: [make_record(REVISION, VALUE, 0) for _ in keys])
-    return evaluate(request, records, None, INDEX, 0, max_bytes, ())
+    return evaluate(request, records, None, INDEX, 0, max_bytes, None)
 
 
 @pytest.mark.parametrize(

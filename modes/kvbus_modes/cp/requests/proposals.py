@@ -137,9 +137,8 @@ class ProposalBuilder:
         size_bytes = 0
         while True:
             max_bytes = self._limits_of(txn.space).transaction_bytes
-            restores = self._topology.restores.get(txn.space, ())
             writes, sharing[-1].results = evaluate(
-                txn, view, self._receipt_keys, view.next_index, time_ms, max_bytes, restores
+                txn, view, self._receipt_keys, view.next_index, time_ms, max_bytes, self._topology
             )
             view.add_writes(writes)
             combined |= writes

@@ -18,7 +18,8 @@ from typing import cast
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, escaped
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import tag_of
-from kvbus.core.topology.restores import RestoredKeys, may_have_replaced, may_have_replaced_tag
+from kvbus.core.topology.restores import may_have_replaced, may_have_replaced_tag
+from kvbus.core.topology.tables import Topology
 from kvbus.core.transaction import Transaction, TransactionCall, Write
 from kvbus.errors import BadRequest, ClientError, Conflict, PossiblyUndone, TooLarge
 from kvbus_modes.cp.frames import OperationResult, Success
@@ -113,12 +114,11 @@ def evaluate(
     index: int,
     time_ms: int,
     max_bytes: int,
-    restores: Sequence[RestoredKeys],
+    topology: Topology,
 ) -> tuple[Writes, list[OperationResult]]:
     """Return a transaction's writes for the entry with the log index ``index``, and the result of each row.
 
     The transaction may read ``max_bytes`` of values. A key that it only overwrites is not read, and has revision 0.
-    ``restores`` are those of its keyspace.
     """
     keys, actions, conditions, scoped_id = request.keys, request.actions, request.expected, request.scoped_id
     observed = [at for at, action in enumerate(actions) if action[0] & (_GET | _KEEP_TTL) or conditions[at]]
@@ -161,7 +161,7 @@ def evaluate(
             current[at] = current[at][0], []
     if receipt:
         revision, (restore_epoch,) = read_receipt(receipt)
-        if _may_be_undone(request, restores, int(restore_epoch or 0)):
+        if _may_be_undone(request, topology, int(restore_epoch or 0)):
             return writes, [PossiblyUndone(_POSSIBLY_UNDONE)] * result_count(request)
         return writes, [*current, (revision, [_REPLAYED])]
     if read_bytes > max_bytes:
@@ -181,21 +181,22 @@ def evaluate(
     if receipts and revision:
         # The receipt detects a retry. Its revision is that of the transaction. Its expiry time is ignored, so it takes
         # that of a put, which usually saves the entry a column of expiry times.
+        restores = topology.restores.get(request.space)
         writes[receipts[0]] = b"%d" % restores[-1].epoch if restores else b"", expiry
     return writes, [*current, (revision, [_COMMITTED])]
 
 
-def _may_be_undone(repetition: Txn, restores: Sequence[RestoredKeys], since_epoch: int) -> bool:
+def _may_be_undone(repetition: Txn, topology: Topology, since_epoch: int) -> bool:
     """Return whether a restore may have undone the transaction that had the same id.
 
     A receipt has no keys, so those of the repetition stand in for them. A function that finds its work done may write
-    nothing, and then only the tag is known. The exception is a key that is its own tag, which has no companions.
+    nothing, and then only the tag is known.
     """
-    keys, scoped_id = [key[len(repetition.head) :] for key in repetition.keys], repetition.scoped_id or b""
+    restores, scoped_id = topology.restores.get(repetition.space, ()), repetition.scoped_id or b""
+    if any(action[0] & (_PUT | _DELETE) for action in repetition.actions):
+        return may_have_replaced(restores, [key[len(repetition.head) :] for key in repetition.keys], since_epoch)
     tag = scoped_id[_TAG_LENGTH.size :][: _TAG_LENGTH.unpack_from(scoped_id)[0]]
-    if tag in keys or any(action[0] & (_PUT | _DELETE) for action in repetition.actions):
-        return may_have_replaced(restores, keys, since_epoch)
-    return may_have_replaced_tag(restores, tag, since_epoch)
+    return may_have_replaced_tag(restores, topology.placements.get(repetition.space, "keys"), tag, since_epoch)
 
 
 def settle(call: TransactionCall, results: Sequence[OperationResult]) -> None:
