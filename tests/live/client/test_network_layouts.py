@@ -109,6 +109,11 @@ async def check_touch(client, key):
     assert await done(client.touch(key, 60_000)) is True
 
 
+async def check_pop(client, key):
+    await done(client.put(key, "v", keyspace="bank"))
+    assert [await done(client.pop(key, keyspace="bank")) for _ in range(2)] == [b"v", None]
+
+
 async def check_scan(client, key):
     await done(client.put(key, "v"))
     assert (await following(client.scan(key))).key == key
@@ -182,6 +187,7 @@ CHECKS = {
     "modify": check_modify,
     "collection": check_collection,
     "touch": check_touch,
+    "pop": check_pop,
     **dict.fromkeys(("scan", "scan_page"), check_scan),
     **dict.fromkeys(("add", "remove", "members"), check_set),
     **dict.fromkeys(("set_fields", "fields"), check_map),
