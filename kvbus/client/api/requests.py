@@ -262,6 +262,8 @@ def _txn_revision(key: object, rev: object) -> tuple[bytes, int]:
 
 
 def _txn_put(key: object, value: object) -> tuple[object, ...]:
+    if type(key) is bytes and type(value) is bytes:
+        return key, value
     if not isinstance(value, tuple):
         return to_bytes(key, "key"), wire_value(value)
     pair = cast("tuple[object, ...]", value)

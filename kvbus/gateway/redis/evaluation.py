@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Container, Sequence
+from dataclasses import replace
 from math import inf
 
 from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
 from kvbus.client.replies import TxnConflict
-from kvbus.core.transaction import MAX_KEYS
+from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
 from kvbus.errors import ClientError
 from kvbus.gateway.redis.commands.hashes import hexists, hget, hlen, hmget, hstrlen
 from kvbus.gateway.redis.commands.keys import delete, exists, ttl, type_
@@ -16,7 +17,7 @@ from kvbus.gateway.redis.commands.sets import combine, combine_in_steps, scard, 
 from kvbus.gateway.redis.commands.strings import mset, msetnx, set_, setex
 from kvbus.gateway.redis.job import SET, Call, Job, Transaction, keys_of
 from kvbus.gateway.redis.replies import MAX_REPLY_BYTES, NULL_ARRAY, REPLY_TOO_LARGE, RedisError, Reply
-from kvbus.gateway.redis.requests.store import COLLECTION_READ_BYTES, MIN_READ_KEYS, Store, Stored
+from kvbus.gateway.redis.requests.store import COLLECTION_READ_BYTES, MIN_READ_KEYS, Store, Stored, written_bytes
 from kvbus.gateway.redis.scripts.messages import LIMIT_KIND
 from kvbus.gateway.redis.scripts.script import Attempt, ScriptsBusy
 from kvbus.gateway.redis.view import Entry, KeyspaceInfo, KeyspaceRefusal, View
@@ -42,11 +43,7 @@ _TOO_SLOW = "the transaction did not finish within the deadline, and nothing was
 
 
 class Evaluation:
-    """Runs a group of jobs, once for each attempt to commit them.
-
-    Attributes:
-        denial: The cluster's ``NOPERM`` for an earlier attempt, which the scripts get for each command that writes.
-    """
+    """Runs a group of jobs, once for each attempt to commit them."""
 
     def __init__(self, store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> None:
         self._store, self._keyspace, self._jobs = store, keyspace, jobs
@@ -57,7 +54,16 @@ class Evaluation:
         # The connections have already limited the number of commands that read at once.
         self._min_slice_keys = sum(len(job.keys) == 1 and job.kind != SET for job in jobs)
         self._stored: dict[bytes, Stored] = {}
-        self.denial: RedisError | None = None
+        self._denial: RedisError | None = None
+        self._may_delete = True
+
+    def deny(self, denial: RedisError, view: View) -> None:
+        """Give the cluster's refusal of the writes in ``view`` to each job that makes such writes in a later run.
+
+        Deletions remain allowed until they are refused by themselves, because they still work above a quota.
+        """
+        self._denial = denial
+        self._may_delete = any(entry.is_written and entry.value is not None for entry in view.entries.values())
 
     async def run(self) -> tuple[View, list[Reply], list[KeyspaceRefusal]]:
         """Return the changed view, the replies of one or more of the first jobs, and the refusals within scripts.
@@ -92,16 +98,23 @@ class Evaluation:
         self._keys = keys_of(self._jobs)
         return await self.run()
 
-    async def changed_keys(self, view: View) -> list[bytes]:
-        """Read the observed keys again, and return those that have changed.
+    async def is_unchanged(self, view: View) -> bool:
+        """Read the observed keys again, and return whether the view shows them at one point in time.
 
-        If none has, the view shows them at one point in time. Unlike a transaction, this check writes no log entry.
+        A batch reads each key separately. Unlike a transaction, this check writes no log entry.
         """
         keys = [key for key, entry in view.entries.items() if entry.is_observed]
         if len(keys) < 2:
-            return []
+            return True
         again = await self._store.read(self._keyspace, keys, self._deadline, (), min_slice_keys=self._min_slice_keys)
-        return [key for key in keys if again[key].rev != view.entries[key].rev]
+        return all(again[key].rev == view.entries[key].rev for key in keys)
+
+    def independent_keys(self) -> list[bytes]:
+        """Return the keys that only simple reads use, so that no write and no other reply depends on them."""
+        if self.has_scripts:
+            return []
+        others = set(keys_of([job for job in self._jobs if not _is_simple_read(job)]))
+        return [key for key in keys_of(self._jobs) if key not in others]
 
     async def run_on_snapshot(self, conflict: TxnConflict) -> list[Reply] | None:
         """Run jobs that have written nothing again, on their keys as they were at the time of ``conflict``.
@@ -170,20 +183,33 @@ class Evaluation:
         self._yield_at = now + _STEP_SECONDS
         if self.has_scripts:
             # Half of the remaining time is reserved for the commit.
-            self._attempt = Attempt((now + self._deadline) / 2, self.denial, self._attempt.has_begun)
-        replies = [await self._run_job(self._jobs[0], view)]
+            denial = self._denial if self._denial is not None and self._denial.code == "NOPERM" else None
+            self._attempt = Attempt((now + self._deadline) / 2, denial, self._attempt.has_begun)
+        run_job = self._run_job if self._denial is None else self._run_unless_denied
+        replies = [await run_job(self._jobs[0], view)]
         stop_at = self._monotonic() + _GROUP_SECONDS
         for job in self._jobs[1:]:
             if self._monotonic() >= stop_at:
                 break
             try:
-                replies.append(await self._run_job(job, view))
+                replies.append(await run_job(job, view))
             except RedisError:
                 # The view may have a part of the job's changes, so the earlier jobs need a new one.
                 self._jobs = self._jobs[: len(replies)]
                 return await self._run_jobs(view.now_ms)
-        self._jobs = self._jobs[: len(replies)]
-        return view, replies
+        self._jobs = _fitting_jobs(self._jobs[: len(replies)], view)
+        return (view, replies) if len(self._jobs) == len(replies) else await self._run_jobs(view.now_ms)
+
+    async def _run_unless_denied(self, job: Job, view: View) -> Reply:
+        """Run a job on copies of its entries, and discard them if the cluster would refuse its writes."""
+        before = {key: view.entries[key] for key in (view.entries if job.has_scripts else job.keys)}
+        view.entries |= {key: replace(entry, updates=[], draft=None) for key, entry in before.items()}
+        reply = await self._run_job(job, view)
+        entries = [view.entries[key] for key in before]
+        if not any(entry.is_written and not (self._may_delete and entry.value is None) for entry in entries):
+            return reply
+        view.entries |= before
+        return self._denial
 
     async def _run_job(self, job: Job, view: View) -> Reply:
         """Run a job on a view. As in Redis, one failed command does not stop a transaction.
@@ -242,6 +268,25 @@ def run(call: Call, view: View) -> Reply:
         return call.command.run(view, call.arguments)
     except RedisError as error:
         return error.as_reply()
+
+
+def _is_simple_read(job: Job) -> bool:
+    """Return whether a job is one command that only reads the value of one key."""
+    return isinstance(job.work, Call) and len(job.keys) == 1 and not job.writes and job.work.command.run is not ttl
+
+
+def _fitting_jobs(jobs: Sequence[Job], view: View) -> Sequence[Job]:
+    """Return one or more of the first jobs, as far as one transaction can hold the values that they have written."""
+    if len(jobs) == 1:
+        return jobs
+    sizes = {key: len(key) + written_bytes(entry) for key, entry in view.entries.items()}
+    room = max(MAX_BYTES, 2 * view.keyspace.value_bytes)
+    for count, job in enumerate(jobs):
+        for key in job.keys:
+            room -= sizes.pop(key, 0)
+        if room < 0:
+            return jobs[: max(count, 1)]
+    return jobs
 
 
 def _check_watches(transaction: Transaction, view: View) -> bool:

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
+from itertools import takewhile
 from typing import cast
 
 from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS, TEMPORARY
 from kvbus.client.replies import TxnConflict
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_KEYS
-from kvbus.errors import ClientError, Conflict, QuotaExceeded, TooLarge, Unauthorized
+from kvbus.errors import ClientError, Conflict, QuotaExceeded, ReadOnly, TooLarge, Unauthorized
 from kvbus.gateway.redis.evaluation import Evaluation, run
-from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction, keys_of
+from kvbus.gateway.redis.job import INCREMENT, Call, Job, Transaction, is_mixed, keys_of
 from kvbus.gateway.redis.replies import RedisError, Reply
 from kvbus.gateway.redis.requests.retries import error_reply
-from kvbus.gateway.redis.requests.store import Store
+from kvbus.gateway.redis.requests.store import Store, Stored
 from kvbus.gateway.redis.requests.turns import Losses
 from kvbus.gateway.redis.view import Entry, Increment, KeyspaceInfo, KeyspaceRefusal, Put, View
 from kvbus.gateway.users import SETTINGS_ERRORS
@@ -24,8 +25,13 @@ _LONGEST_CYCLE_SECONDS = 0.5
 """A cycle that took longer has waited for a failover, so it does not predict the duration of the next one."""
 _URGENT_SHARE = 0.25
 """Jobs that have only this part of their time left no longer wait for the turns of other gateways."""
+_SHARED_TURNS = 2
+"""Jobs on different keys are separated if they still lose after this many turns, because not all writers take turns."""
+_DENIALS = (QuotaExceeded, ReadOnly, Unauthorized)
+"""The refusals that apply to every write of a kind, whatever its key."""
 _CONTENDED = RedisError("other clients kept changing the keys, and nothing was written", "TRYAGAIN")
 _NOT_COMMITTED = RedisError("the commit that this read shared with other commands has failed", "TRYAGAIN")
+_NOT_READ = RedisError("the reply to this read was lost; repeat it", "TRYAGAIN")
 
 
 class _OutdatedSettings(Exception):
@@ -69,9 +75,13 @@ async def execute(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> 
     Raises:
         ClientError: The keys could not be read.
     """
-    if _is_mixed(jobs) and not (keyspace.is_cp and _share_tag(keys_of(jobs), keyspace)):
-        # The settings have changed since the group was formed.
-        jobs = jobs[:1]
+    if is_mixed(jobs):
+        first = jobs[0]
+        # The settings may have changed since the group was formed.
+        if first.is_contended or not (keyspace.is_cp and _share_tag(keys_of(jobs), keyspace)):
+            jobs = list(takewhile(lambda job: job.keys == first.keys, jobs))
+        else:
+            jobs = list(takewhile(lambda job: not job.is_contended, jobs))
     try:
         refusals = [refusal(job, keyspace) for job in jobs]
         if any(refusals):
@@ -105,7 +115,7 @@ def _keyspace_refusals(replies: Sequence[Reply], jobs: Sequence[Job]) -> list[Ke
 
 async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job], losses: Losses) -> list[Reply]:
     evaluation, deadline = Evaluation(store, keyspace, jobs), jobs[0].deadline
-    urgent_at = deadline - _URGENT_SHARE * store.timeout_seconds
+    urgent_at, has_conflicted = deadline - _URGENT_SHARE * store.timeout_seconds, False
     while True:
         started_at = store.clock.monotonic()
         try:
@@ -113,30 +123,34 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
         except SETTINGS_ERRORS:
             await _confirm_settings(store, keyspace)
             raise
-        except TooLarge:
-            if not _is_mixed(jobs):
-                raise
-            return await _execute_in_halves(store, keyspace, jobs)
+        except TooLarge as error:
+            if is_mixed(jobs):
+                return await _execute_first_half(store, keyspace, jobs, losses)
+            store.record_refusal(failure := error_reply(error, is_write=False))
+            return [failure] * len(jobs)
         except RedisError as error:
             store.record_refusal(error)
             return [error.as_reply()]
         jobs = jobs[: len(replies)]
-        is_mixed = _is_mixed(jobs)
+        has_mixed_keys = is_mixed(jobs)
         if refusals := refusals + _keyspace_refusals(replies, jobs):
             await _confirm_settings(store, keyspace, refusals)
         written = [key for key, entry in view.entries.items() if entry.is_written]
+        # The commit itself can read these keys, so that their writers cannot starve it.
+        reads = evaluation.independent_keys() if has_mixed_keys and written and has_conflicted else []
         try:
             lost = (
                 await store.turns.taken(written, losses)
                 if keyspace.is_cp and store.clock.monotonic() < urgent_at
                 else []
             )
-            if is_mixed and not written:
-                if not (lost := await evaluation.changed_keys(view)):
+            if not lost:
+                if has_mixed_keys and not written and await evaluation.is_unchanged(view):
                     return replies
-            elif not lost:
                 if _is_one_increment(jobs, view):
                     return await _increment(store, view, jobs)
+                if reads:
+                    return _with_reads(replies, jobs, view, reads, await store.commit(view.entries, reads, deadline))
                 await _write(store, view, jobs, written)
                 return replies
         except Conflict as conflict:
@@ -145,61 +159,63 @@ async def _execute_accepted(store: Store, keyspace: KeyspaceInfo, jobs: Sequence
                 replies.clear()
                 if snapshot_replies := await evaluation.run_on_snapshot(conflict):
                     return snapshot_replies
-            lost = _changed_keys(conflict, view)
+            lost, has_conflicted = _changed_keys(conflict, view, reads), True
         except ClientError as error:
             if isinstance(error, SETTINGS_ERRORS):
                 await _confirm_settings(store, keyspace)
-            is_script_denied = evaluation.has_scripts and isinstance(error, Unauthorized)
-            may_spare_some = is_mixed or is_script_denied or isinstance(error, TooLarge | QuotaExceeded)
-            if len(jobs) > 1 and may_spare_some and error.definite and not isinstance(error, TEMPORARY):
-                losses.close()
-                return await _execute_in_halves(store, keyspace, jobs)
             failure = error_reply(error, is_write=any(job.writes for job in jobs))
+            is_refusal = error.definite and not isinstance(error, TEMPORARY)
+            if is_refusal and written and keyspace.is_cp and isinstance(error, _DENIALS):
+                if len(jobs) > 1 or evaluation.has_scripts:
+                    store.record_refusal(failure)
+                    evaluation.deny(failure, view)
+                    continue
+            elif is_refusal and len(jobs) > 1 and (has_mixed_keys or isinstance(error, TooLarge | QuotaExceeded)):
+                return await _execute_first_half(store, keyspace, jobs, losses)
             store.record_refusal(failure)
-            if is_script_denied and evaluation.denial is None:
-                # Only the nodes know the role. The next run tells the script which of its commands are not allowed.
-                evaluation.denial = failure
-                continue
             break
         elapsed = min(store.clock.monotonic() - started_at, _LONGEST_CYCLE_SECONDS)
         if store.clock.monotonic() >= (latest_start := deadline - elapsed - SHORTEST_ATTEMPT_SECONDS):
             failure = _CONTENDED
             break
-        if is_mixed:
-            # Many keys would rarely all stay unchanged, and a busy key must not fail the commands on other keys.
-            return await execute(store, keyspace, jobs[: len(jobs) // 2])
+        if has_mixed_keys:
+            # The second half of the time is reserved for running the jobs separately.
+            latest_start = min(latest_start, deadline - store.timeout_seconds / 2)
+            if losses.turns >= _SHARED_TURNS or store.clock.monotonic() >= latest_start:
+                for job in [job for job in jobs if not set(job.keys).isdisjoint(lost)] or jobs:
+                    job.is_contended = True
+                losses.close()
+                return await execute(store, keyspace, jobs)
         await store.turns.wait(lost, losses, elapsed, min(urgent_at, latest_start))
-    if is_mixed:
+    if has_mixed_keys:
         # The keys were read at different moments, so without the commit the reads would have no order.
         return [failure if job.writes or failure.code != "UNKNOWN" else _NOT_COMMITTED for job in jobs]
     # A read must not fail, for example with NOPERM, only because it shared a commit with a write.
     return [failure if _needs_commit(job) else await evaluation.run_on_stored(job) for job in jobs]
 
 
-def _changed_keys(conflict: Conflict, view: View) -> list[bytes]:
-    if not isinstance(conflict, TxnConflict):
-        return list(view.entries)
-    return [key for key, current in conflict.current.items() if (current.rev or 0) != view.entries[key].rev]
-
-
-async def _execute_in_halves(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job]) -> list[Reply]:
-    """Run jobs whose common request was refused, so that only those fail that are refused by themselves."""
-    replies: list[Reply] = []
-    middle = len(jobs) // 2
-    for half in (jobs[:middle], jobs[middle:]):
-        try:
-            replies += await execute(store, keyspace, half)
-        except ClientError as error:
-            # The error must not replace the replies of the other half, which may have written.
-            replies += [error_reply(error, is_write=False)] * len(half)
-        if len(replies) < middle:
-            break
+def _with_reads(
+    replies: list[Reply], jobs: Sequence[Job], view: View, reads: Sequence[bytes], stored: Mapping[bytes, Stored]
+) -> list[Reply]:
+    """Replace the replies of the jobs on ``reads`` with those for the values that the commit has returned."""
+    keys, view = set(reads), View(view.keyspace, {key: Entry(*each) for key, each in stored.items()}, view.now_ms)
+    for index, job in enumerate(jobs):
+        if not keys.isdisjoint(job.keys):
+            replies[index] = run(job.calls[0], view) if job.keys[0] in stored else _NOT_READ
     return replies
 
 
-def _is_mixed(jobs: Sequence[Job]) -> bool:
-    """Return whether the jobs differ in their keys. Only a transaction keeps the order of such jobs."""
-    return any(job.keys != jobs[0].keys for job in jobs)
+def _changed_keys(conflict: Conflict, view: View, reads: Sequence[bytes]) -> list[bytes]:
+    if not isinstance(conflict, TxnConflict):
+        return list(view.entries)
+    changed = [key for key, current in conflict.current.items() if (current.rev or 0) != view.entries[key].rev]
+    return [key for key in changed if key not in reads]
+
+
+async def _execute_first_half(store: Store, keyspace: KeyspaceInfo, jobs: Sequence[Job], losses: Losses) -> list[Reply]:
+    """Run fewer jobs after their common request was refused, so that only those fail that are refused by themselves."""
+    losses.close()
+    return await execute(store, keyspace, jobs[: len(jobs) // 2])
 
 
 def _spreads(job: Job) -> bool:
@@ -238,8 +254,8 @@ async def _write(store: Store, view: View, jobs: Sequence[Job], written: Sequenc
     if keyspace.is_cp and len(keys) <= MAX_KEYS and _share_tag(keys, keyspace):
         # The keys were read at different moments, so even a transaction without writes must check their revisions.
         observed = sum(entry.is_observed for entry in view.entries.values())
-        if written or (observed > 1 and not all(map(_spreads, jobs))):
-            await store.commit(view.entries, deadline)
+        if written or (observed > 1 and (is_mixed(jobs) or not all(map(_spreads, jobs)))):
+            await store.commit(view.entries, (), deadline)
     elif len(keys) == 1:
         for index, update in enumerate(view.entries[keys[0]].updates):
             try:

@@ -63,6 +63,7 @@ class Job(Pending):
         tag: The tag that all its keys have, if other keys can have it too.
         followers: The next job in each of its ``queues``.
         blockers: The number of its ``queues`` in which an earlier job has not finished.
+        is_contended: Whether its keys are so busy that it shares a commit only with jobs on the same keys.
     """
 
     kind: int
@@ -74,8 +75,9 @@ class Job(Pending):
     client_id: int = 0
     tag: bytes | None = None
     queues: Sequence[Queue] = ()
-    followers: tuple[Job, ...] = ()
+    followers: tuple[Job, ...] = field(default=(), repr=False)
     blockers: int = 0
+    is_contended: bool = False
 
     @property
     def calls(self) -> Sequence[Call]:
@@ -88,6 +90,11 @@ class Job(Pending):
     @property
     def writes(self) -> bool:
         return any(call.command.writes for call in self.calls)
+
+
+def is_mixed(jobs: Sequence[Job]) -> bool:
+    """Return whether the jobs differ in their keys. Only a transaction keeps the order of such jobs."""
+    return any(job.keys != jobs[0].keys for job in jobs)
 
 
 def keys_of(jobs: Sequence[Job]) -> tuple[bytes, ...]:

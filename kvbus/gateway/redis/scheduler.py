@@ -21,7 +21,7 @@ from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
 from kvbus.errors import ClientError, TooLarge
 from kvbus.gateway.redis.execution import execute
-from kvbus.gateway.redis.job import GET, OTHER, SET, Job, Queue, Transaction
+from kvbus.gateway.redis.job import GET, OTHER, SET, Job, Queue, Transaction, is_mixed
 from kvbus.gateway.redis.replies import OK, RedisError, Reply
 from kvbus.gateway.redis.requests.retries import error_reply
 from kvbus.gateway.redis.requests.store import Store
@@ -143,17 +143,20 @@ class Scheduler:
 
     async def _execute(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         (group,) = groups
-        for job in group:
-            job.deadline = max(job.deadline, group[0].deadline)
-        waiting, count = group, len(group)
+        first, waiting, count, is_pipeline = group[0], group, len(group), is_mixed(group)
         while waiting:
-            seconds_left = waiting[0].deadline - self.store.clock.monotonic()
+            for job in (part := waiting[:count]):
+                job.deadline = max(job.deadline, first.deadline)
+            seconds_left = part[0].deadline - self.store.clock.monotonic()
             if waiting is not group and seconds_left < self.store.timeout_seconds * _QUICK_SHARE:
                 replies: Sequence[Reply] = [_TOO_LATE] * len(waiting)
             else:
-                replies = await execute(self.store, keyspace, waiting[:count])
+                replies = await execute(self.store, keyspace, part)
             for job, reply in zip(waiting, replies, strict=False):
                 job.finish(reply)
+            if is_pipeline and not all(map(_is_outage, replies)):
+                # Commands that wait only to keep their order must not fail while the earlier ones make progress.
+                first.deadline = self.store.deadline()
             # Whatever has limited this commit would probably limit the next one too.
             waiting, count = waiting[len(replies) :], 2 * len(replies)
         self._release(group)
@@ -254,6 +257,10 @@ def _group(first: Job, keyspace: KeyspaceInfo) -> tuple[Group, bytes | None]:
     if tag is None and len(group) < _LONG_QUEUE:
         return list(takewhile(lambda job: job.kind == first.kind, group)), None
     return group, tag
+
+
+def _is_outage(reply: Reply) -> bool:
+    return isinstance(reply, RedisError) and reply.code in ("TRYAGAIN", "UNKNOWN")
 
 
 def _are_plain(group: Group, keyspace: KeyspaceInfo) -> bool:

@@ -299,26 +299,37 @@ class Store:
                 is_repeatable=True,
             )
 
-    async def commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
-        """Write the changed entries to a CP keyspace, or raise ``Conflict`` if an observed key has changed."""
-        async with self._reserve(sum(_size(entry.value) for entry in entries.values() if entry.is_written), deadline):
-            await self._commit(entries, deadline)
+    async def commit(
+        self, entries: Mapping[bytes, Entry], reads: Sequence[bytes], deadline: float
+    ) -> dict[bytes, Stored]:
+        """Write the changed entries to a CP keyspace, or raise ``Conflict`` if an observed key has changed.
+
+        The keys in ``reads`` are not checked. The result has their values at the time of the commit, without TTLs. If
+        the commit's own reply was lost, the result lacks those that have changed.
+        """
+        async with self._reserve(sum(map(written_bytes, entries.values())), deadline):
+            reply = await self._commit(entries, reads, deadline)
+        if reply is None:
+            return {}
+        found = zip(reads, reply.reads, strict=False)
+        if reply.replayed:
+            unchanged = [key for key, read in found if read.rev == entries[key].rev]
+            return {key: Stored(entries[key].value, None, entries[key].rev) for key in unchanged}
+        return {key: _stored(read, with_ttl=False) for key, read in found}
 
     def _reserve(self, size: int, deadline: float) -> AbstractAsyncContextManager[None]:
         return self._write_budget.reserve(size, deadline - _WRITE_SHARE * self.timeout_seconds)
 
-    async def _commit(self, entries: Mapping[bytes, Entry], deadline: float) -> None:
+    async def _commit(self, entries: Mapping[bytes, Entry], reads: Sequence[bytes], deadline: float) -> TxnReply | None:
         # The expiry time of every existing key is kept, because a touch can add one without changing the revision.
         kept = {key for key, entry in entries.items() if entry.is_written and entry.keeps_ttl and entry.rev}
         if kept and self.clock.monotonic() >= self._keep_ttl_refused_until:
             try:
-                await self._transact(entries, kept, deadline)
+                return await self._transact(entries, kept, reads, deadline)
             except (BadRequest, Unsupported) as error:
                 if rejected_field(error) != "keep_ttl":
                     raise
                 self._keep_ttl_refused_until = self.clock.monotonic() + _FEATURE_RETRY_SECONDS
-            else:
-                return
         key, entry = next(iter(entries.items()), (b"", Entry()))
         if len(entries) == len(kept) == 1 and entry.ttl_ms is not None:
             # On older nodes, only cas keeps the expiry time. It needs no id, because the revision can match only once.
@@ -331,12 +342,15 @@ class Store:
                 deadline,
                 is_repeatable=True,
             )
-        else:
-            await self._transact(entries, (), deadline)
+            return None
+        return await self._transact(entries, (), reads, deadline)
 
-    async def _transact(self, entries: Mapping[bytes, Entry], kept: Collection[bytes], deadline: float) -> None:
+    async def _transact(
+        self, entries: Mapping[bytes, Entry], kept: Collection[bytes], reads: Sequence[bytes], deadline: float
+    ) -> TxnReply:
         """Commit in one transaction. The keys in ``kept`` keep their expiry times, and the others get their TTLs."""
-        expect = {key: entry.rev for key, entry in entries.items() if entry.is_observed}
+        unchecked = set(reads)
+        expect = {key: entry.rev for key, entry in entries.items() if entry.is_observed and key not in unchecked}
         written = {key: entry for key, entry in entries.items() if entry.is_written}
         put = {
             key: _for_client(entry.value) if key in kept else (_for_client(entry.value), entry.ttl_ms)
@@ -351,6 +365,7 @@ class Store:
                 expect=expect,
                 put=put,
                 delete=delete,
+                get=reads,
                 id=idempotency_key,
                 keep_ttl=bool(kept),
                 keyspace=self._name,
@@ -358,10 +373,9 @@ class Store:
             )
 
         if idempotency_key is None:
-            await perform(failover.read(send, self.clock.monotonic, deadline))
-        else:
-            retire_id = partial(self._retire_id, next(iter(entries)), idempotency_key)
-            await perform(failover.commit(send, retire_id, expect, self.clock.monotonic, deadline))
+            return await perform(failover.read(send, self.clock.monotonic, deadline))
+        retire_id = partial(self._retire_id, next(iter(entries)), idempotency_key)
+        return await perform(failover.commit(send, retire_id, expect, self.clock.monotonic, deadline))
 
     async def _retire_id(self, key: bytes, idempotency_key: bytes, timeout_ms: int) -> TxnReply:
         """Use up the id of a lost transaction on ``key``, by deleting a key with the same tag that does not exist.
@@ -452,6 +466,10 @@ def _packed(stored: Stored) -> Stored:
     if (value := stored.value) is None or isinstance(value, bytes):
         return stored
     return stored._replace(value=PackedHash(value) if isinstance(value, Mapping) else PackedSet(value))
+
+
+def written_bytes(entry: Entry) -> int:
+    return _size(entry.value) if entry.is_written else 0
 
 
 def _size(value: Value) -> int:

@@ -83,7 +83,7 @@ class Turns:
             self._commits.clear()
             self._hot = {key: hot for key, hot in self._hot.items() if now < hot.contended_until or hot.line.locked()}
         self._commits.update(keys)
-        due = [key for key in keys if key in self._hot and now < self._hot[key].contended_until]
+        due = sorted(key for key in keys if key in self._hot and now < self._hot[key].contended_until)
         if losses.line is None and (queued := [key for key in due if self._hot[key].line.locked()]):
             return queued
         due += sorted(key for key in keys if self._commits[key] % _COMMITS_PER_CHECK == 0 and key not in due)
