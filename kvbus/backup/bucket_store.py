@@ -72,8 +72,12 @@ class BucketStore:
     def sync(self, folder: str) -> None:
         """Do nothing, because S3 acknowledges only durable writes."""
 
-    def read(self, folder: str, name: str) -> bytes:
-        return self._request(lambda: bytes(self._store.get(f"{folder}/{name}").bytes()), may_be_missing=True)
+    def read(self, folder: str, name: str, max_bytes: int) -> bytes | None:
+        def download() -> bytes | None:
+            response = self._store.get(f"{folder}/{name}")
+            return bytes(response.bytes()) if response.meta["size"] <= max_bytes else None
+
+        return self._request(download, may_be_missing=True)
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
         entries = self._request(lambda: self._store.list(folder).collect())  # pyright: ignore[reportUnknownMemberType]

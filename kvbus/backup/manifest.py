@@ -149,7 +149,7 @@ class Manifest:
                 loss_epoch=fields.get("loss_epoch", 0),
                 keyspaces={name: _keyspace(each) for name, each in fields["keyspaces"].items()},
             )
-        except (KeyError, TypeError, AttributeError) as error:
+        except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"a field is missing or invalid ({error!r})") from error
 
 

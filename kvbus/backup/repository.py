@@ -18,6 +18,9 @@ _MANIFESTS, _OBJECTS = "manifests", "objects"
 _MANIFEST_FILE = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z\.manifest")
 _OBJECT_FILE = re.compile(r"[0-9a-f]{64}")
 _SUFFIX = ".manifest"
+MAX_MANIFEST_BYTES = 512 << 20
+"""A manifest of this size lists six million objects."""
+MAX_PAGE_BYTES = 256 << 20
 _GRACE_SECONDS = 24 * 3600
 """An object that no manifest lists is kept until it is this old, because it may belong to a running backup."""
 
@@ -82,9 +85,15 @@ class Repository:
                 )
 
     def write_manifest(self, manifest: Manifest) -> None:
-        """Store a manifest, which completes its backup."""
+        """Store a manifest, which completes its backup.
+
+        Raises:
+            ConfigError: The manifest is too large to be read again.
+        """
+        if len(data := manifest.encode()) > MAX_MANIFEST_BYTES:
+            raise ConfigError("the backup has too many objects for one manifest; back up fewer keyspaces with --ks")
         self._store.sync(_OBJECTS)
-        self._store.write(_MANIFESTS, manifest.name + _SUFFIX, manifest.encode())
+        self._store.write(_MANIFESTS, manifest.name + _SUFFIX, data)
         self._store.sync(_MANIFESTS)
 
     def read_manifest(self, name: str) -> Manifest:
@@ -94,7 +103,9 @@ class Repository:
             CorruptBackup: The manifest is missing or corrupt.
         """
         try:
-            return Manifest.decode(self._store.read(_MANIFESTS, name + _SUFFIX))
+            if (data := self._store.read(_MANIFESTS, name + _SUFFIX, MAX_MANIFEST_BYTES)) is None:
+                raise ValueError(f"it exceeds {MAX_MANIFEST_BYTES:,} bytes")
+            return Manifest.decode(data)
         except FileNotFoundError as error:
             raise MissingManifest(f"{_MANIFESTS}/{name}{_SUFFIX} is listed, but the store did not return it") from error
         except ValueError as error:
@@ -131,15 +142,19 @@ class Repository:
         Raises:
             CorruptBackup: The object is missing or corrupt.
         """
-        from zstandard import ZstdError, decompress
+        from zstandard import ZstdError, decompress, frame_content_size
 
         try:
-            data = self._store.read(_OBJECTS, stored.name)
+            data = self._store.read(_OBJECTS, stored.name, min(stored.size_bytes, MAX_PAGE_BYTES))
         except FileNotFoundError as error:
             raise CorruptBackup(f"{_OBJECTS}/{stored.name} is missing") from error
+        if data is None:
+            raise CorruptBackup(f"{_OBJECTS}/{stored.name} is corrupt: it is larger than the object that was written")
         if sha256(data).hexdigest() != stored.name:
             raise CorruptBackup(f"{_OBJECTS}/{stored.name} is corrupt: its checksum does not match")
         try:
+            if frame_content_size(data) > MAX_PAGE_BYTES:
+                raise ValueError(f"its content exceeds {MAX_PAGE_BYTES:,} bytes")
             return Page.decode(decompress(data))
         except (ZstdError, ValueError) as error:
             raise CorruptBackup(f"{_OBJECTS}/{stored.name} is not a page: {error}") from error

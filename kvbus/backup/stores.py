@@ -32,8 +32,8 @@ class FileStore(Protocol):
         """Make the files that were written to a folder durable."""
         ...
 
-    def read(self, folder: str, name: str) -> bytes:
-        """Return a file's content.
+    def read(self, folder: str, name: str, max_bytes: int) -> bytes | None:
+        """Return a file's content, or None without reading it if it has more than ``max_bytes``.
 
         Raises:
             FileNotFoundError: The file does not exist.
@@ -83,8 +83,10 @@ class DirectoryStore:
         if (self._root / folder).is_dir():
             sync_folder(self._root / folder)
 
-    def read(self, folder: str, name: str) -> bytes:
-        return (self._root / folder / name).read_bytes()
+    def read(self, folder: str, name: str, max_bytes: int) -> bytes | None:
+        with (self._root / folder / name).open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            return file.read(size) if size <= max_bytes else None
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
         if not (self._root / folder).is_dir():

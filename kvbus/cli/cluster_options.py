@@ -71,14 +71,19 @@ class ClusterOptions(NamedTuple):
         folder = os.environ.get("KVBUS_DIR")
         return ClusterOptions(Path(folder) if folder else None, os.environ.get("KVBUS_CONNECT") or None)
 
-    def default_keyspace(self) -> str:
-        """Return the keyspace of the cluster URL, or the default keyspace if no URL is given."""
+    def url_keyspace(self) -> str | None:
+        """Return the keyspace that the cluster URL names, if any."""
         connect = self.or_environment().connect
         if connect is None or not connect.startswith(_URL_SCHEME):
-            return DEFAULT_KEYSPACE
-        from kvbus.client.url import parse_url
+            return None
+        from kvbus.client.url import parse_url, split_options
 
-        return parse_url(connect).keyspace
+        keyspace = parse_url(connect).keyspace
+        return keyspace if split_options(connect)[0].removeprefix(_URL_SCHEME).partition("/")[2] else None
+
+    def default_keyspace(self) -> str:
+        """Return the keyspace of the cluster URL, or else the default keyspace."""
+        return self.url_keyspace() or DEFAULT_KEYSPACE
 
     def failure_timeout_ms(self) -> int:
         """Return the ``failure_timeout_ms`` of the cluster URL, or the default."""

@@ -34,7 +34,7 @@ from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TI
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
-from kvbus.system.text_files import decoded
+from kvbus.system.text_files import settings_text
 
 ENVIRONMENT_PREFIX = "KVBUS_"
 _SEPARATOR = "__"
@@ -318,7 +318,7 @@ def read_toml(path: Path) -> dict[str, object]:
         ConfigError: The file is missing, unreadable or not valid TOML. The message gives the location.
     """
     try:
-        return tomllib.loads(decoded(path.read_bytes()))
+        return _parse_toml(settings_text(path))
     except FileNotFoundError:
         raise ConfigError(f"{path} does not exist; name a configuration file with --config") from None
     except OSError as error:
@@ -327,8 +327,17 @@ def read_toml(path: Path) -> dict[str, object]:
         raise ConfigError(f"{path} is not UTF-8 at byte {error.start}; save it as UTF-8") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path} is not TOML: {error}; fix it there") from error
+    except ValueError as error:
+        raise ConfigError(f"{path} has a number with too many digits; fix it there") from error
     except RecursionError as error:
         raise ConfigError(f"{path} is nested too deeply for a configuration; fix it there") from error
+
+
+def _parse_toml(text: str) -> dict[str, object]:
+    tables = tomllib.loads(text)
+    # The parser refuses a huge number only if it is decimal, but no error message could print any of them.
+    repr(tables)
+    return tables
 
 
 def _overlay(tables: dict[str, object], environ: Mapping[str, str]) -> dict[Location, str]:
@@ -367,8 +376,8 @@ def _value(path: list[str], text: str) -> object:
     if annotation is str:
         return text
     try:
-        parsed = tomllib.loads(f"value = {text}")
-    except (tomllib.TOMLDecodeError, RecursionError):
+        parsed = _parse_toml(f"value = {text}")
+    except (ValueError, RecursionError):
         return text
     return parsed["value"] if len(parsed) == 1 else text
 

@@ -23,7 +23,7 @@ import zmq
 from kvbus.core.authorization import ROLES, Grant
 from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
-from kvbus.system.text_files import decoded
+from kvbus.system.text_files import settings_text
 
 CLUSTER_FILE, CLIENTS_FILE = "cluster.key", "clients.toml"
 KEY_LENGTH = 40
@@ -154,7 +154,7 @@ def read_table(path: Path) -> Mapping[str, object]:
     import tomllib
 
     try:
-        return tomllib.loads(decoded(path.read_bytes()))
+        return tomllib.loads(settings_text(path))
     except FileNotFoundError:
         raise ConfigError(f"there is no file {path}; copy it there, or create it with kvbus keygen") from None
     except PermissionError:

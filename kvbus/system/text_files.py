@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_BE, BOM_UTF32_LE
+from errno import EFBIG
 from gzip import GzipFile
 from io import BufferedReader, StringIO, TextIOWrapper
+from pathlib import Path
 from typing import IO, cast
 
 from kvbus.errors import ConfigError
@@ -12,6 +14,20 @@ from kvbus.errors import ConfigError
 _GZIP = b"\x1f\x8b"
 _ZIP = b"PK\x03\x04"
 _HEAD_BYTES = 4
+MAX_SETTINGS_BYTES = 4 << 20
+
+
+def settings_text(path: Path) -> str:
+    """Return the text of a configuration or credentials file, as :func:`decoded` does.
+
+    Raises:
+        OSError: The file cannot be read, or is too large for such a file.
+    """
+    with path.open("rb") as file:
+        content = file.read(MAX_SETTINGS_BYTES + 1)
+    if len(content) > MAX_SETTINGS_BYTES:
+        raise OSError(EFBIG, f"it exceeds {MAX_SETTINGS_BYTES:,} bytes")
+    return decoded(content)
 
 
 def decoded(content: bytes) -> str:

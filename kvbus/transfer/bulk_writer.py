@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from hashlib import blake2s
 from itertools import accumulate, islice
 from math import inf
 from time import monotonic, sleep, time
@@ -31,8 +33,8 @@ _QUEUE_SECONDS = 0.2
 """A batch is sized to take this much longer than the fastest one, because other clients' requests queue behind it."""
 _PAUSES_SECONDS = (0.2, 1.0, 2.0)
 """The delays between retries of a write whose outcome is unknown, for example after a node has crashed."""
-_REMEMBERED_KEYS = 250_000
-"""Only repetitions of the first keys of a file are noticed, which bounds the memory for them to about 20 MB."""
+_DIGEST_BYTES = 12
+"""Among a billion distinct keys, the chance that one is taken for a repetition is below one in a billion."""
 
 
 @dataclass(slots=True)
@@ -43,7 +45,7 @@ class Tally:
     ``stopped`` is the reason why the rest of the file was not read. ``skipped`` describes the keys of a Redis
     database that cannot be copied. ``repeated`` counts the loaded records that have replaced an earlier record of the
     file, and ``first_repeat`` is the line and the key of the first one. ``misread`` counts the values that a
-    collection cannot read as they were given.
+    collection cannot read.
     """
 
     loaded: int = 0
@@ -114,7 +116,9 @@ class BulkWriter:
         self._clock = clock
         self._prepare = prepare
         self._prepared: set[str] = set()
-        self._key_hashes: set[int] = set()
+        # The digests of the stored keys, packed and grouped by their first two bytes. A set would need ten times the
+        # memory.
+        self._digests = defaultdict[bytes, bytearray](bytearray)
         self._new_pipeline = new_pipeline
         self._keyspaces = keyspaces
         self._only = only
@@ -205,12 +209,14 @@ class BulkWriter:
 
     def _count_repeats(self, loaded: Iterable[tuple[int, Record]]) -> None:
         for line, record in loaded:
-            key_hash = hash((record.keyspace or self._only or DEFAULT_KEYSPACE, record.key))
-            if key_hash in self._key_hashes:
+            keyspace = record.keyspace or self._only or DEFAULT_KEYSPACE
+            digest = blake2s(keyspace.encode() + b"\0" + record.key).digest()
+            known, rest = self._digests[digest[:2]], digest[2:_DIGEST_BYTES]
+            if rest in known:
                 self._tally.repeated += 1
                 self._tally.first_repeat = self._tally.first_repeat or (line, record.key)
-            elif len(self._key_hashes) < _REMEMBERED_KEYS:
-                self._key_hashes.add(key_hash)
+            else:
+                known += rest
 
     def _aged(self, record: Record) -> Record:
         """Subtract the time since the dump from the record's TTLs, and drop the versions that have expired."""
@@ -229,8 +235,8 @@ class BulkWriter:
         keyspace = named or self._only or DEFAULT_KEYSPACE
         if self._only not in (None, keyspace):
             raise ConfigError(
-                f"line {line} is for keyspace {keyspace!r}, but --ks is {self._only!r}; omit --ks to use the "
-                "keyspaces in the file"
+                f"line {line} is for keyspace {keyspace!r}, but --ks or the URL names {self._only!r}; "
+                "name no keyspace to use those in the file"
             )
         if keyspace not in self._keyspaces:
             raise UnknownKeyspace(

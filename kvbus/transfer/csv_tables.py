@@ -6,8 +6,9 @@ import csv
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from io import StringIO
-from itertools import zip_longest
+from itertools import islice, tee, zip_longest
 from typing import NamedTuple
 
 from kvbus.errors import ConfigError
@@ -28,6 +29,10 @@ Entry = tuple[int, Record | BadRecord]
 
 _SEPARATORS = ",;\t|"
 _MAX_CELL_CHARACTERS = 16 << 20
+TITLE_ROWS = 10
+"""The number of rows that are searched for the header."""
+_MAX_HEADER_LINES = 1000
+_QUOTED = re.compile(r'"[^"]*"')
 _SKIPPED = "…"
 """The placeholder field name for a column that is skipped."""
 _IN_PLACE_OF = {"key": ("key", "key_b64"), "value": ("value", "value_b64", "siblings", *COLLECTION_FIELDS)}
@@ -48,25 +53,35 @@ class Columns(NamedTuple):
 
 
 class Header(NamedTuple):
-    """The header row of a CSV file."""
+    """The header row of a CSV file. ``is_spaced`` says that a space follows each separator."""
 
-    line: int
+    first_line: int
+    last_line: int
     titles: Sequence[str]
     fields: Sequence[str]
     separator: str
+    is_spaced: bool
 
 
-def header_in(number: int, line: str, columns: Columns) -> Header | None:
-    """Parse a line as a header row. Return None if it is something else, such as a title above the header."""
+def find_header(lines: Iterable[str], columns: Columns) -> Header | None:
+    """Return the first row that has a column for the keys. The rows above it, such as a title, are skipped."""
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
-    for separator in _SEPARATORS:
-        try:
-            titles = next(csv.reader([line], delimiter=separator), list[str]())
-        except csv.Error:
-            return None
-        fields = _fields(titles, columns)
-        if "key" in fields or "key_b64" in fields:
-            return Header(number, titles, fields, separator)
+    copies = tee(islice(lines, _MAX_HEADER_LINES), len(_SEPARATORS))
+    headers = (_header(copy, separator, columns) for copy, separator in zip(copies, _SEPARATORS, strict=True))
+    return min(filter(None, headers), key=lambda header: header.first_line, default=None)
+
+
+def _header(lines: Iterator[str], separator: str, columns: Columns) -> Header | None:
+    lines, texts = tee(lines)
+    reader, first_line = csv.reader(lines, delimiter=separator, skipinitialspace=True), 1
+    with suppress(csv.Error):
+        for titles in islice(reader, TITLE_ROWS):
+            text = "".join(islice(texts, reader.line_num + 1 - first_line))
+            fields = _fields(titles, columns)
+            if ("key" in fields or "key_b64" in fields) and reader.line_num < _MAX_HEADER_LINES:
+                is_spaced = all(title.startswith(" ") for title in _QUOTED.sub("", text).split(separator)[1:])
+                return Header(first_line, reader.line_num, titles, fields, separator, is_spaced)
+            first_line = reader.line_num + 1
     return None
 
 
@@ -95,10 +110,9 @@ def rows(header: Header, columns: Columns, lines: Iterable[str]) -> Iterator[Ent
         ConfigError: The header has duplicate or unknown columns, or it has no value column.
     """
     fields = _known_fields(header, columns)
-    is_spaced = all(title.startswith(" ") for title in header.titles[1:])
-    cells_of = csv.reader(lines, delimiter=header.separator, skipinitialspace=is_spaced, strict=True)
+    cells_of = csv.reader(lines, delimiter=header.separator, skipinitialspace=header.is_spaced, strict=True)
     while True:
-        number = header.line + cells_of.line_num + 1
+        number = header.last_line + cells_of.line_num + 1
         try:
             cells = next(cells_of)
             if any(map(str.strip, cells)):
@@ -108,6 +122,11 @@ def rows(header: Header, columns: Columns, lines: Iterable[str]) -> Iterator[Ent
         except BadRecord as error:
             yield number, error
         except csv.Error as error:
+            if "field limit" in str(error):
+                # The following lines may be the rest of the cell.
+                limit = f"{_MAX_CELL_CHARACTERS:,} characters"
+                yield number, BadRecord(f"a cell exceeds {limit} or lacks its closing quote; nothing after it was read")
+                return
             if "end of data" in str(error):
                 yield (
                     number,
@@ -137,7 +156,7 @@ def _known_fields(header: Header, columns: Columns) -> list[str]:
             )
     if set(fields).isdisjoint(_IN_PLACE_OF["value"]):
         wanted = "value (expected the header key,value)" if columns.value is None else repr(columns.value)
-        named = ", ".join(title.strip() for title in header.titles)
+        named = ", ".join(" ".join(title.split()) for title in header.titles)
         raise ConfigError(f"the table has no column {wanted}; use --value to select one of: {named}")
     return fields
 

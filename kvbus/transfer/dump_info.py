@@ -12,7 +12,9 @@ from kvbus.core.capabilities import CONSISTENCY_SETTINGS, default_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.core.keyspace_settings import SETTINGS, higher_limits, option_words
 from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
+from kvbus.errors import ConfigError
 from kvbus.system.shell_quoting import shell_word
+from kvbus.transfer.csv_tables import Entry
 from kvbus.transfer.records import DumpInfo, Record, Settings
 
 Keyspaces = Mapping[str, Mapping[str, object]]
@@ -36,6 +38,34 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
     if previous:
         previous[-1] = previous[-1]._replace(info=(previous[-1].info or DumpInfo())._replace(records=count))
         yield previous
+
+
+def with_dumped_keyspaces(entries: Iterable[Entry]) -> Iterator[Entry]:
+    """Assign each record that names no keyspace to the keyspace that the last dump before it names.
+
+    Raises:
+        ConfigError: A dump begins among other records, which may belong to it.
+    """
+    # The counts start again after each complete dump.
+    keyspace, read, expected = DEFAULT_KEYSPACE, 0, 0
+    for line, record in entries:
+        if isinstance(record, ValueError):
+            read += read > 0
+        elif record.keyspace is None:
+            if record.info is not None:
+                dumped = next(iter(record.info.keyspaces or ()), keyspace)
+                if read and dumped != keyspace:
+                    raise ConfigError(
+                        f"line {line} begins a dump of {dumped!r}, but the records before it are not a complete dump; "
+                        "load each dump on its own, and name its keyspace with --ks"
+                    )
+                keyspace, expected = dumped, expected + (record.info.records or 0)
+            read += 1
+            if keyspace != DEFAULT_KEYSPACE:
+                record = record._replace(keyspace=keyspace)
+        yield line, record
+        if read == expected:
+            read = expected = 0
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:
@@ -71,10 +101,13 @@ class Dumps:
         """Return the dumped settings for the records that name the keyspace ``named``, if the file has them."""
         return self._sources.get(named)
 
-    @property
-    def is_truncated(self) -> bool:
-        """Whether the file has the first record of a dump but not its last record."""
-        return self._unfinished > 0
+    def missing(self, records_read: int) -> str:
+        """Describe the records that the file's dumps lack. Return an empty string if they are complete."""
+        if self._unfinished > 0:
+            return "its last record is missing"
+        if records_read < self._records:
+            return f"it had {self._records:,} records and the file has only {records_read:,}"
+        return ""
 
     def advice(self, keyspace: str) -> str:
         """Explain how to add a keyspace that the cluster lacks."""
@@ -92,7 +125,7 @@ class Dumps:
         options = option_words({name: settings[name] for name in names if name in settings})
         return f"add it ({' '.join([command, *map(shell_word, options)])})"
 
-    def notices(self, cluster: Keyspaces, default: str, records_read: int) -> Iterator[str]:
+    def notices(self, cluster: Keyspaces, default: str) -> Iterator[str]:
         """Yield a message for each property of the dumped data that the load did not keep."""
         for named, source in self._sources.items():
             name, mode = named or default, source.get("mode")
@@ -117,5 +150,3 @@ class Dumps:
                     f"a dump does not contain the ids of incr and transactions, so {name} may apply a retry from "
                     "before the dump again"
                 )
-        if records_read < self._records:
-            yield f"the dump had {self._records:,} records, but the file has only {records_read:,}"

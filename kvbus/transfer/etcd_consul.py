@@ -8,8 +8,8 @@ Consul, command/kv/impexp/kvimpexp.go (``consul kv export``) and api/kv.go (its 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import cast
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Literal, cast
 
 from kvbus.system.byte_text import readable
 from kvbus.transfer.records import BadRecord, Record, Version, bytes_of, key_of
@@ -22,6 +22,7 @@ _CONSUL_ENTRY = frozenset(
 
 _Fields = dict[str, object]
 Note = Callable[[str], None]
+Exporter = Literal["etcd", "Consul"]
 
 
 class EmptyValues(BadRecord):
@@ -38,20 +39,34 @@ class EmptyValues(BadRecord):
         self.records = records
 
 
-def exported(decoded: Mapping[str, object], note: Note) -> Iterator[Record | BadRecord] | None:
-    """Return the records in an etcd or Consul object, or None if the object has neither format.
+def exporter_of(decoded: object) -> Exporter | None:
+    """Return the program whose field names an object has, if any."""
+    fields = _by_plain_names(decoded)
+    if _is_etcd_reply(fields) or ("modrevision" in fields and fields.keys() <= _ETCD_ENTRY):
+        return "etcd"
+    return "Consul" if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY else None
+
+
+def exported(decoded: Mapping[str, object], exporter: Exporter, note: Note) -> Iterable[Record | BadRecord]:
+    """Return the records in an object of an export.
 
     ``note`` receives notices for the user, for example about lease TTLs that cannot be imported.
+
+    Raises:
+        BadRecord: The object does not belong in such an export.
     """
     fields = _by_plain_names(decoded)
-    if "header" in fields and fields.keys() <= _ETCD_REPLY and "revision" in _by_plain_names(fields["header"]):
-        return _etcd_reply(fields, note)
-    if "modrevision" in fields and fields.keys() <= _ETCD_ENTRY:
-        return iter([_etcd_entry(fields, note)])
-    if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY:
+    # Consul imports entries without flags too.
+    if exporter == "Consul" and {"key", "value"} <= fields.keys() <= _CONSUL_ENTRY:
         note("reading the file as a Consul export with Base64 values")
-        return iter([_consul_entry(fields, note)])
-    return None
+        return [_consul_entry(fields, note)]
+    if exporter == exporter_of(decoded):
+        return _etcd_reply(fields, note) if _is_etcd_reply(fields) else [_etcd_entry(fields, note)]
+    raise BadRecord(f"the file is an export of {exporter}, but this entry has other fields; load it separately")
+
+
+def _is_etcd_reply(fields: _Fields) -> bool:
+    return "header" in fields and fields.keys() <= _ETCD_REPLY and "revision" in _by_plain_names(fields["header"])
 
 
 def _by_plain_names(decoded: object) -> _Fields:
@@ -89,7 +104,7 @@ def _etcd_entry(entry: _Fields, note: Note) -> Record | BadRecord:
 
 def _consul_entry(entry: _Fields, note: Note) -> Record | BadRecord:
     """Parse one Consul entry, whose key is plain text."""
-    if entry["flags"] not in ("0", None):
+    if entry.get("flags") not in ("0", None):
         note("some keys have Consul flags, which are not imported; store them in the values if you need them")
     if entry.get("session"):
         note("some keys are locked by Consul sessions, which are not imported; without --ttl-ms, they never expire")

@@ -14,6 +14,7 @@ from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from typing import Any, NamedTuple, cast
 
+from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json
 from kvbus.transfer.number_formats import plain_number
@@ -28,7 +29,7 @@ MAX_RECORD_ITEMS = 1 << 21
 """The largest map has 1.5 million items if its names and values are in Base64."""
 _ITEMS = r"""(?:(?:[^,\[{"]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]){%d}+"""
 # Any other object may be an export or a map of keys, and holds any number of records.
-_RECORD_START = re.compile(rf'\[|\{{\s*"(?:{"|".join(FIELDS)})"', re.IGNORECASE).match
+RECORD_START = re.compile(rf'\[|\{{\s*"(?:{"|".join(FIELDS)})"', re.IGNORECASE).match
 _MAX_DIGITS = 19
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
@@ -95,6 +96,10 @@ def record_of(given: Mapping[str, object], *, has_types: bool = True) -> Record:
     Raises:
         BadRecord: A field is unknown, missing or invalid.
     """
+    if len(given) == 2 and "key" in given and "value" in given:
+        # Most records have this form.
+        key, value = key_of(given["key"]), given["value"]
+        return Record(key, (version_of(value) if has_types else Version(value_of(value), None),))
     fields = given if given.keys() <= KNOWN else _normalise_fields(given)
     key = _data(fields, "key")
     keyspace = fields.get(KEYSPACE)
@@ -152,16 +157,31 @@ def record_line(record: Record) -> bytes:
 
 def normalise_name(name: str) -> str:
     """Normalise a field name, for example from ``TTL ms`` to ``ttl_ms``."""
-    return name.strip().lower().replace(" ", "_")
+    return "_".join(name.lower().split())
 
 
 def value_of(value: object) -> bytes:
     """Encode a value for storage. A string is stored as it is, and any other type as compact JSON.
 
     Raises:
-        BadRecord: The value cannot be encoded as UTF-8.
+        BadRecord: The value cannot be encoded as UTF-8, or no keyspace could store it.
     """
-    return utf8(value if isinstance(value, str) else _compact(value))
+    return _storable(utf8(value if isinstance(value, str) else _compact(value)))
+
+
+def _storable(data: bytes) -> bytes:
+    if len(data) > MAX_VALUE_BYTES:
+        raise BadRecord(f"a key or value has {len(data):,} bytes, but no keyspace stores more than 1 MiB; split it")
+    return data
+
+
+def is_json(value: bytes) -> bool:
+    """Return whether a value is a JSON text."""
+    try:
+        decoder.decode(value.decode())
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def version_of(value: object) -> Version:
@@ -177,7 +197,7 @@ def key_of(key: object) -> bytes:
     """
     if type(key) is not str or not key:
         raise BadRecord("key must be text of at least one character")
-    return utf8(key)
+    return _storable(utf8(key))
 
 
 def bytes_of(encoded: object, name: str) -> bytes:
@@ -187,9 +207,10 @@ def bytes_of(encoded: object, name: str) -> bytes:
         BadRecord: The field is not valid Base64. The message refers to it as ``name``.
     """
     try:
-        return b64decode(cast("str", encoded), validate=True)
+        data = b64decode(cast("str", encoded), validate=True)
     except (ValueError, TypeError) as error:
         raise BadRecord(f"{name} is not Base64") from error
+    return _storable(data)
 
 
 def _add(fields: dict[str, object], name: str, data: bytes, is_safe: Callable[[str], bool] | None) -> None:
@@ -377,7 +398,7 @@ class _Decoder(json.JSONDecoder):
     """A JSON decoder that limits the items of a record, because an item costs up to 45 times its size in memory."""
 
     def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
-        if len(s) - idx > MAX_RECORD_ITEMS and _RECORD_START(s, idx):
+        if len(s) - idx > MAX_RECORD_ITEMS and RECORD_START(s, idx):
             # The end of the record is unknown, so growing parts of the text are tried.
             for size in (1 << 10, 1 << 13, 1 << 17, MAX_RECORD_ITEMS):
                 with suppress(json.JSONDecodeError):

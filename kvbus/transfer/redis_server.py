@@ -56,7 +56,8 @@ class RedisServer:
             # The message could contain a part of the password.
             raise ConfigError(_INVALID_URL) from None
         parts, options = urlsplit(url), self._pool.connection_kwargs
-        self.name = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{options.get('db', 0)}"
+        self.database: int = options.get("db", 0)
+        self.name = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}/{self.database}"
         self._password: str | None = options["password"]
         self._connection: Any = None
 

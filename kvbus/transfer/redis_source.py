@@ -86,6 +86,12 @@ class RedisSource:
             rb"(subexpiry|keys_with_volatile_items)=[1-9]": "the source has hash fields with TTLs, which lose them",
         }
         found = [text for pattern, text in notices.items() if isinstance(info, bytes) and re.search(pattern, info)]
+        databases = map(int, re.findall(rb"(?m)^db([0-9]+):keys=[1-9]", info) if isinstance(info, bytes) else ())
+        if others := ", ".join(str(each) for each in databases if each != self._server.database):
+            found.append(
+                f"only database {self._server.database} is copied, but these have keys too: {others}; "
+                "load each one with redis://HOST:PORT/DB and a --ks of its own"
+            )
         return count if isinstance(count, int) else None, found
 
     def chunks(self) -> Iterator[list[Record]]:

@@ -6,8 +6,9 @@ import json
 import os
 import re
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, nullcontext
+from enum import StrEnum
 from functools import cache
 from io import BufferedReader
 from pathlib import Path
@@ -54,13 +55,16 @@ if TYPE_CHECKING:
 
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
-_TRUNCATED = (
-    "the dump is incomplete, because its last record is missing; load a complete copy, "
-    "or pass --partial if you removed records on purpose"
-)
 _TABLES = "Columns, fields and text encoding"
 _URL = re.compile(r"://|^[^:]*:.*@|password=|^[\w.-]+:[0-9]+(/[0-9]*)?$")
 """It also matches mistyped URLs, because the error for a missing file would show their passwords."""
+
+
+class Strings(StrEnum):
+    """The meaning of the JSON strings in a file that is loaded into a collection."""
+
+    TEXT = "text"
+    JSON = "json"
 
 
 def _encoding(given: str | None) -> str | None:
@@ -84,7 +88,7 @@ def load(
             "--ks",
             "--keyspace",
             metavar="KEYSPACE",
-            help="Keyspace for records that do not name one.",
+            help="The only keyspace to write to. The default is the URL's, or else the one that the file names.",
             callback=named_keyspace,
         ),
     ] = None,
@@ -133,9 +137,10 @@ def load(
     ] = False,
     partial: Annotated[
         bool,
-        typer.Option(
-            "--partial", help="Accept a dump that lacks its end marker, for example after filtering with grep."
-        ),
+        typer.Option("--partial", help="Accept a dump that lacks records, for example after filtering with grep."),
+    ] = False,
+    last_wins: Annotated[
+        bool, typer.Option("--last-wins", help="Accept a file that repeats keys, and keep the last value of each.")
     ] = False,
     collection: Annotated[
         str | None,
@@ -147,6 +152,10 @@ def load(
             "--hash-tag/--no-hash-tag",
             help="With --collection, whether it has a hash tag. By default, it has one if its existing keys have one.",
         ),
+    ] = None,
+    strings: Annotated[
+        Strings | None,
+        typer.Option(help='With --collection, whether a JSON string such as "42" is text, or holds the JSON to store.'),
     ] = None,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, an etcd or Consul export, or Redis.
@@ -163,10 +172,13 @@ def load(
     from kvbus.cli.transfer.revisions import Revisions
     from kvbus.system.text_files import opened_text
     from kvbus.transfer.csv_tables import Columns
-    from kvbus.transfer.file_formats import entries
+    from kvbus.transfer.dump_info import with_dumped_keyspaces
+    from kvbus.transfer.file_formats import bounded_lines, entries
 
-    tally, keyspace = Tally(), ks or cluster.default_keyspace()
+    only = ks or cluster.url_keyspace()
+    tally, keyspace = Tally(), only or DEFAULT_KEYSPACE
     is_redis = _URL.search(file) is not None and not os.access(file, os.F_OK)
+    name = "standard input" if file == "-" else file
     file_options = {
         "--key": key,
         "--value": value,
@@ -176,10 +188,13 @@ def load(
         "--restart-ttls": restart_ttls,
         "--restart-revisions": restart_revisions,
         "--partial": partial,
+        "--last-wins": last_wins,
         "--collection": collection is not None,
     }
     if collection is None and hash_tag is not None:
         raise typer.BadParameter("requires --collection", param_hint="--hash-tag" if hash_tag else "--no-hash-tag")
+    if collection is None and strings is not None:
+        raise typer.BadParameter("requires --collection", param_hint="--strings")
     if is_redis and (option := next(filter(file_options.get, file_options), None)):
         raise typer.BadParameter(f"{option} applies only to files; omit it")
     with (
@@ -187,19 +202,19 @@ def load(
         nullcontext() if is_redis else _opened(file) as source,
         connected(cluster, keyspace, "topology") as connection,
     ):
-        if ks is not None and not is_redis:
+        if only is not None and not is_redis:
             connection.mode()
-        key_format = None if collection is None else _key_format(collection, hash_tag, connection, deadline_ms)
+        key_formats = None if collection is None else _key_formats(collection, hash_tag, cluster, deadline_ms)
         started_at = monotonic()
         # Omit options that have their default value, because the client would validate them again for every put.
         deadline = None if deadline_ms == DEFAULT_DEADLINE_MS else deadline_ms
         given = {"w": w, "pw": pw, "cl": cl, "ttl_ms": ttl_ms, "deadline_ms": deadline}
-        options = cast("WriteOptions", {name: each for name, each in given.items() if each is not None})
+        options = cast("WriteOptions", {option: each for option, each in given.items() if each is not None})
         revisions = Revisions(connection, restart=restart_revisions)
         writer = BulkWriter(
             lambda: connection.client.pipeline(raise_on_error=False),
             _keyspaces(connection),
-            keyspace if is_redis else ks,
+            keyspace if is_redis else only,
             options,
             tally,
             clock=None if restart_ttls else time,
@@ -213,11 +228,12 @@ def load(
             else:
                 # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
                 text = opened_text(source, encoding)
-                parsed = entries(text, Columns(key, value, skip_others), _note, empty_values=empty_values)
-                if ks is None and keyspace != DEFAULT_KEYSPACE:
-                    parsed = (_with_default_keyspace(entry, keyspace) for entry in parsed)
-                if key_format is not None:
-                    parsed = (_in_collection(entry, key_format, tally) for entry in parsed)
+                columns = Columns(key, value, skip_others)
+                parsed = entries(bounded_lines(text), columns, _note, empty_values=empty_values)
+                if only is None:
+                    parsed = with_dumped_keyspaces(parsed)
+                if key_formats is not None:
+                    parsed = _in_collection(parsed, keyspace, key_formats, strings, tally)
                 size = os.fstat(source.fileno()).st_size if sys.stderr.isatty() and source.seekable() else None
                 with progress(size, source.tell) as advance:
                     writer.write_all(parsed, advance)
@@ -226,77 +242,112 @@ def load(
         except ConfigError as error:
             if is_redis:
                 raise
-            raise ConfigError(f"{'standard input' if file == '-' else file}: {error}") from error
+            raise ConfigError(f"{name}: {error}") from error
         seconds = monotonic() - started_at
         if not tally.stopped:
-            records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
-            for notice in (*revisions.notices, *writer.dumps.notices(connection.keyspaces, keyspace, records_read)):
+            for notice in (*revisions.notices, *writer.dumps.notices(connection.keyspaces, keyspace)):
                 print_stderr(f"kvbus: {notice}")
-    # A dump holds the stored bytes, so none of its values has lost its quotes.
-    if tally.misread and not writer.dumps.keyspaces:
+    if tally.misread:
         print_stderr(
-            f"kvbus: values that a collection cannot read, or reads as another type: {tally.misread:,}; a string is "
-            r'stored without its quotes, so include them ("\"dark\"" in JSON, """dark""" in CSV), '
-            "and load the file again"
+            f"kvbus: values that a collection cannot read, because they are not JSON: {tally.misread:,}; "
+            'write a string with its quotes ("""dark""" in CSV), and load the file again'
         )
-    is_truncated = writer.dumps.is_truncated and not (partial or tally.stopped)
-    if is_truncated:
-        tally.problems.insert(0, _TRUNCATED)
+    losses: list[str] = []
+    records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
+    if not (partial or tally.stopped) and (missing := writer.dumps.missing(records_read)):
+        losses.append(
+            f"the dump is incomplete, because {missing}; load a complete copy, "
+            "or pass --partial if you removed records on purpose"
+        )
+    if tally.first_repeat is not None and not last_wins:
+        line, repeated_key = tally.first_repeat
+        losses.append(
+            f"records that repeat a key have replaced its earlier value: {tally.repeated:,}; the first is "
+            f"{readable(repeated_key)} in line {line}; select a unique column with --key, or pass --last-wins"
+        )
+    tally.problems[:0] = losses
     _print_summary(tally, seconds, ", ".join(sorted(tally.keyspaces)) or keyspace, output, is_redis)
+    if tally.bad_lines and not is_redis and output is not Output.JSON:
+        print_stderr(f"kvbus: records of {name} that were not loaded: {len(tally.bad_lines):,}")
     if tally.stopped == _INTERRUPTED:
         raise typer.Exit(EXIT_INTERRUPTED)
-    if tally.bad_lines or tally.skipped or is_truncated or (tally.stopped and not tally.failed):
+    if tally.bad_lines or tally.skipped or losses or (tally.stopped and not tally.failed):
         raise typer.Exit(EXIT_ERROR)
     if tally.failed:
         raise typer.Exit(exit_code(tally.failed[0]))
 
 
-def _with_default_keyspace(entry: Entry, keyspace: str) -> Entry:
-    """Assign a record that names no keyspace to ``keyspace``, together with the settings of its dump."""
-    line, record = entry
-    if isinstance(record, ValueError) or record.keyspace is not None:
-        return entry
-    info = record.info
-    if info is not None and info.keyspaces is not None:
-        info = info._replace(keyspaces=dict(zip([keyspace], info.keyspaces.values(), strict=False)))
-    return line, record._replace(keyspace=keyspace, info=info)
+def _key_formats(
+    prefix: str, hash_tag: bool | None, cluster: ClusterOptions, deadline_ms: int
+) -> Callable[[str], KeyFormat]:
+    """Return a function that gives the format of the collection's keys in a keyspace."""
+
+    def checked(has_tag: bool) -> KeyFormat:
+        try:
+            prefix.encode()
+            return KeyFormat(prefix, hash_tag=has_tag)
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--collection") from None
+
+    @cache
+    def key_format(keyspace: str) -> KeyFormat:
+        if hash_tag is not None:
+            return given
+        with connected(cluster, keyspace) as connection:
+            return checked(keyspace in connection.keyspaces and has_tagged_keys(prefix, connection, deadline_ms))
+
+    given = checked(bool(hash_tag))
+    return key_format
 
 
-def _key_format(prefix: str, hash_tag: bool | None, connection: ClusterConnection, deadline_ms: int) -> KeyFormat:
-    try:
-        prefix.encode()
-        if hash_tag is None:
-            hash_tag = connection.keyspace in connection.keyspaces and has_tagged_keys(prefix, connection, deadline_ms)
-        return KeyFormat(prefix, hash_tag=hash_tag)
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="--collection") from None
-
-
-def _in_collection(entry: Entry, key_format: KeyFormat, tally: Tally) -> Entry:
+def _in_collection(
+    entries: Iterator[Entry],
+    keyspace: str,
+    key_formats: Callable[[str], KeyFormat],
+    strings: Strings | None,
+    tally: Tally,
+) -> Iterator[Entry]:
+    """Encode keys and JSON strings as a collection does."""
     from kvbus.transfer.records import BadRecord
 
-    line, record = entry
-    if isinstance(record, ValueError):
-        return entry
-    try:
-        key = key_format.encode(record.key.decode())
-    except UnicodeDecodeError:
-        return line, BadRecord(f"the key {readable(record.key)} is not text; load it without --collection")
-    tally.misread += sum(map(_is_misread, record.versions))
-    return line, record._replace(key=key)
+    is_dump: bool | None = None
+    for line, record in entries:
+        if isinstance(record, ValueError):
+            yield line, record
+            continue
+        if is_dump is None:
+            is_dump = record.info is not None
+        try:
+            key = key_formats(record.keyspace or keyspace).encode(record.key.decode())
+            # A dump holds the stored bytes, so its values are already encoded.
+            if strings is not None or not is_dump:
+                record = record._replace(versions=tuple(_as_json(each, strings, tally) for each in record.versions))
+            yield line, record._replace(key=key)
+        except UnicodeDecodeError:
+            yield line, BadRecord(f"the key {readable(record.key)} is not text; load it without --collection")
+        except BadRecord as error:
+            yield line, BadRecord(f"{readable(record.key)}: {error}")
 
 
-def _is_misread(version: Version) -> bool:
-    """Return whether a collection cannot read a value, or reads a string as a number, a boolean or None."""
-    from kvbus.transfer.records import StringVersion
+def _as_json(version: Version, strings: Strings | None, tally: Tally) -> Version:
+    """Give a JSON string its quotes back, unless it holds the JSON itself. Other values stay as they are."""
+    from kvbus.transfer.records import BadRecord, StringVersion, Version, is_json
 
-    if not isinstance(version.value, bytes):
-        return True
-    try:
-        decoded = json.loads(version.value.decode())
-    except (ValueError, RecursionError):
-        return True
-    return isinstance(version, StringVersion) and not isinstance(decoded, str | dict | list)
+    value = version.value
+    has_json = isinstance(value, bytes) and is_json(value)
+    if not (isinstance(version, StringVersion) and isinstance(value, bytes)):
+        tally.misread += not has_json
+        return version
+    if strings is Strings.JSON:
+        if not has_json:
+            raise BadRecord("the string is not JSON; correct it, or pass --strings text")
+        return version
+    if has_json and strings is None:
+        raise BadRecord(
+            "the string is itself JSON; pass --strings text to keep strings as they are, "
+            "or --strings json to store the values that they encode"
+        )
+    return Version(json.dumps(value.decode(), ensure_ascii=False).encode(), version.ttl_ms)
 
 
 @cache
@@ -346,12 +397,6 @@ def _print_summary(tally: Tally, seconds: float, keyspace: str, output: Output, 
         return
     unit = "record" if tally.repeated else "key"
     say(f"{tally.loaded:,} {unit}{'s' * (tally.loaded != 1)} loaded into {keyspace} in {seconds:.1f} s: {rate:,}/s")
-    if tally.first_repeat is not None:
-        line_number, key = tally.first_repeat
-        print_stderr(
-            f"kvbus: records that repeat a key have replaced its earlier value: {tally.repeated:,}; the first is "
-            f"{readable(key)} in line {line_number}; if the keys should differ, select another column with --key"
-        )
     if tally.expired and is_redis:
         print_stderr(f"kvbus: keys that expired during the load were skipped: {tally.expired:,}")
     elif tally.expired:

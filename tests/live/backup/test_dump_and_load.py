@@ -50,36 +50,6 @@ def test_collection_finds_every_loaded_document(unharmed_cluster, tmp_path, hash
             assert dict(client.collection(prefix, hash_tag=hash_tag).items()) == documents
 
 
-@pytest.mark.parametrize(
-    ("text", "count"),
-    [
-        (r'{"a": "dark", "b": "10115", "c": "true", "d": 100, "e": "\"dark\"", "f": "[1]", "g": true}', 3),
-        ('{"key": "a", "value": "1"}\n{"key": "b", "value": 1}\n', 1),
-        ('key,value\na,dark\nb,"""dark"""\nc,100\n', 1),
-        ('{"a": 1, "b": {"c": "1"}}', 0),
-    ],
-)
-def test_values_that_a_collection_would_misread_are_counted(unharmed_cluster, tmp_path, text, count):
-    (file := tmp_path / "settings").write_text(text)
-    done = run_on(unharmed_cluster, "load", str(file), "--collection", "misread/")
-    assert re.findall(r"as another type: (\d+)", done.stderr) == [str(count)] * (count > 0)
-
-
-def test_values_of_a_dump_are_not_reported_as_misread(unharmed_cluster, tmp_path):
-    with Client(unharmed_cluster.addresses) as client:
-        client.put("dumped-json/count", "42")
-    (file := tmp_path / "dump.jsonl").write_text(run_on(unharmed_cluster, "dump", "dumped-json/").stdout)
-    assert "another type" not in run_on(unharmed_cluster, "load", str(file), "--collection", "reloaded/").stderr
-
-
-def test_repeated_keys_are_reported(unharmed_cluster, tmp_path):
-    file = tmp_path / "parts.csv"
-    file.write_text("key,value\nshelf-1,bolt\nshelf-2,nut\nshelf-1,washer\n")
-    done = run_on(unharmed_cluster, "load", str(file))
-    assert done.stdout.startswith("3 records loaded")
-    assert "earlier value: 1; the first is shelf-1 in line 4" in done.stderr
-
-
 def test_corrected_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "pairs.jsonl"
     file.write_text('{"key": "again-a", "value": "1"}\n{"key": "again-b", "value": "2",}\n')
@@ -95,7 +65,7 @@ def test_corrected_file_can_be_loaded_again(unharmed_cluster: LocalCluster, tmp_
 def test_last_value_of_a_duplicate_key_wins(unharmed_cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     file.write_text("key,value\n" + "".join(f"twice-{n % 10},{n}\n" for n in range(50)))
-    assert as_json(unharmed_cluster, "load", str(file))["loaded"] == 50
+    assert as_json(unharmed_cluster, "load", str(file), "--last-wins")["loaded"] == 50
     assert values_of(unharmed_cluster, "twice-") == {f"twice-{n}": [f"{n + 40}"] for n in range(10)}
 
 
@@ -177,7 +147,7 @@ def everything_comes_back(cluster: LocalCluster, folder: Path) -> None:
     assert as_json(cluster, "load", str(file))["loaded"] == 10_010
     assert {keyspace: dumped(cluster, keyspace) for keyspace in keyspaces} == before
     message = as_json(cluster, "load", str(file), "--ks", "copy", code=1)["error"]["message"]
-    assert "is for keyspace 'default', but --ks is 'copy'" in message
+    assert "is for keyspace 'default', but --ks or the URL names 'copy'" in message
     (folder / "other.jsonl").write_text('{"keyspace": "shop", "key": "a", "value": "1"}\n')
     assert as_json(cluster, "load", str(folder / "other.jsonl"), code=1)["error"]["code"] == "unknown_keyspace"
 

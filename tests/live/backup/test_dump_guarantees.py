@@ -28,7 +28,8 @@ def test_truncated_dump_is_reported(kvbus, client, tmp_path, name):
     assert kvbus("load", file, "--partial").returncode == 0
     file.write_bytes(b"".join([lines[0], *reversed(lines[1:5] + lines[6:])]))
     done = kvbus("load", file)
-    assert (done.returncode, done.stderr) == (0, "kvbus: the dump had 1,500 records, but the file has only 1,499\n")
+    assert (done.returncode, "it had 1,500 records and the file has only 1,499" in done.stderr) == (1, True)
+    assert kvbus("load", file, "--partial").returncode == 0
 
 
 @pytest.mark.parametrize("name", ["dump.jsonl", "dump.csv"])
@@ -65,7 +66,7 @@ def test_load_into_a_used_keyspace_leaves_other_revisions_and_warns(kvbus, clien
     done = kvbus("load", file, "--ks", "bank")
     assert (done.returncode, "is not empty" in done.stderr, "kvbus restore" in done.stderr) == (0, True, True)
     assert client.get("lock", keyspace="bank").rev == held
-    assert "of mode cp are now in default, which has mode ap" in kvbus("load", file).stderr
+    assert "of mode cp are now in default, which has mode ap" in kvbus("load", file, "--ks", "default").stderr
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv"])

@@ -85,6 +85,13 @@ def test_keys_that_cannot_be_copied_are_listed_by_type_and_size(nodes, source):
     ]
 
 
+def test_other_databases_with_keys_are_named(nodes, source):
+    source.set("key", 1)
+    assert "only database" not in load(nodes, source.url, code=0).stderr
+    done = load(nodes, source.url.removesuffix("/2"), code=0)
+    assert "only database 0 is copied, but these have keys too: 2;" in done.stderr
+
+
 def test_values_are_read_in_small_chunks_and_oversized_ones_not_at_all(source):
     for number in range(10):
         source.set(f"string{number}", b"x" * 1_000_000)

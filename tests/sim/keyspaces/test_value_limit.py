@@ -188,7 +188,7 @@ def test_a_dump_records_the_limit_for_its_load():
     dumps = Dumps()
     dumps.add(record.info, True)
     assert dumps.advice("pages") == "add it (kvbus keyspace add pages --mode ap --value-bytes 1048576)"
-    (notice,) = dumps.notices({"pages": {"mode": "ap"}}, "default", 1)
+    (notice,) = dumps.notices({"pages": {"mode": "ap"}}, "default")
     assert notice.endswith("kvbus keyspace set pages --value-bytes 1048576")
 
 

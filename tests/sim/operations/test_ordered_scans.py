@@ -133,7 +133,7 @@ def test_a_dump_records_the_placement():
     dumps = Dumps()
     dumps.add(record.info, True)
     assert dumps.advice("shop") == "add it (kvbus keyspace add shop --mode cp --placement tags)"
-    assert "which has placement keys" in next(dumps.notices({"shop": {"mode": "cp"}}, "default", 1))
+    assert "which has placement keys" in next(dumps.notices({"shop": {"mode": "cp"}}, "default"))
 
 
 def test_the_configured_placement_is_agreed_and_cannot_change_under_data():

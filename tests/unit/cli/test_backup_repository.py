@@ -5,6 +5,7 @@ import json
 import os
 import time
 from contextlib import nullcontext
+from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
@@ -60,6 +61,32 @@ def test_verify_names_corrupt_and_missing_objects(tmp_path):
         f"objects/{corrupt.name} is corrupt: its checksum does not match",
         f"objects/{missing.name} is missing",
     ]
+
+
+def test_oversized_object_is_corrupt(tmp_path, monkeypatch):
+    repository = Repository(str(tmp_path))
+    enlarged, compressed = store(repository, 1, b"v", bytes(2000)).objects
+    os.truncate(tmp_path / "objects" / enlarged.name, enlarged.size_bytes + 1)
+    with pytest.raises(CorruptBackup, match=f"{enlarged.name} is corrupt: it is larger"):
+        repository.read_page(enlarged)
+    monkeypatch.setattr("kvbus.backup.repository.MAX_PAGE_BYTES", 1000)
+    with pytest.raises(CorruptBackup, match=f"{compressed.name} is not a page: its content exceeds 1,000 bytes"):
+        repository.read_page(compressed)
+
+
+def test_oversized_manifest_is_neither_read_nor_written(tmp_path, monkeypatch):
+    repository = Repository(str(tmp_path))
+    manifest = store(repository, 1, b"v")
+    monkeypatch.setattr("kvbus.backup.repository.MAX_MANIFEST_BYTES", 100)
+    assert "exceeds 100 bytes" in str(repository.catalog()[1][manifest.name])
+    with pytest.raises(ConfigError, match="too many objects"):
+        repository.write_manifest(manifest)
+
+
+def test_deeply_nested_manifest_is_invalid():
+    body = b"[" * 1_000_000
+    with pytest.raises(ValueError, match="invalid"):
+        Manifest.decode(b"%s\n%s\n" % (body, sha256(body).hexdigest().encode()))
 
 
 def test_backup_without_a_manifest_is_not_listed(tmp_path):
@@ -177,10 +204,10 @@ def test_sequence_needs_no_right_to_read_manifests(two_old_backups, monkeypatch)
 def keep_one_before_first_read(monkeypatch, folder, repository, names, new):
     read, pending = DirectoryStore.read, [new]
 
-    def read_after_keep(self, from_folder, name):
+    def read_after_keep(self, from_folder, *arguments):
         if from_folder == folder and pending:
             repository.prune(1, pending.pop(), names, new.keyspaces)
-        return read(self, from_folder, name)
+        return read(self, from_folder, *arguments)
 
     monkeypatch.setattr(DirectoryStore, "read", read_after_keep)
 

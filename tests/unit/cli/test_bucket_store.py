@@ -77,10 +77,11 @@ def test_time_of_a_single_file_is_read_from_the_store(s3, connect):
 def test_files_are_written_read_listed_and_deleted_without_bulk_deletes(s3, connect):
     store = connect(s3)
     store.write("objects", "a", b"data")
-    assert (s3.objects, store.read("objects", "a"), names(store)) == ({"kv/objects/a": b"data"}, b"data", ["a"])
+    assert (s3.objects, store.read("objects", "a", 4), names(store)) == ({"kv/objects/a": b"data"}, b"data", ["a"])
+    assert store.read("objects", "a", 3) is None
     store.delete("objects", "a")
     with pytest.raises(FileNotFoundError):
-        store.read("objects", "a")
+        store.read("objects", "a", 4)
 
 
 @pytest.mark.parametrize("refusal", [SLOW_DOWN, (429, "TooManyRequests", "Wait"), (400, "RequestTimeout", "Idle")])
@@ -88,7 +89,7 @@ def test_every_request_outlasts_repeated_transient_failures(s3, connect, refusal
     s3.refuse = lambda request: refusal if len(s3.requests) % 8 else None
     store = connect(s3)
     store.write("objects", "a", b"data")
-    assert (store.read("objects", "a"), names(store)) == (b"data", ["a"])
+    assert (store.read("objects", "a", 4), names(store)) == (b"data", ["a"])
     store.delete("objects", "a")
     assert s3.objects == {}
 

@@ -101,7 +101,7 @@ def test_loading_a_dump_twice_equals_loading_it_once(world, tmp_path, source, mo
     for options in ((), ("--skip-others",) if suffix == "csv" else ()):
         kvbus("load", file, "--ks", suffix, *options)
         assert content(world, suffix) == STORED
-    assert "--typed" in kvbus("load", file, code=1)
+    assert "--typed" in kvbus("load", file, "--ks", "default", code=1)
 
 
 def test_load_still_reads_other_files_with_the_words_members_and_fields(world, tmp_path):

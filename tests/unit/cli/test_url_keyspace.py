@@ -1,4 +1,4 @@
-"""The keyspace of a cluster URL is only a default for the commands that also work without ``--ks``."""
+"""How the keyspace of a cluster URL affects the commands that also work without ``--ks``."""
 
 import json
 
@@ -30,15 +30,15 @@ def test_a_url_does_not_conflict_with_all_keyspaces(world):
     assert "cannot be combined" in kvbus("dump", "--all-keyspaces", "--ks", "shop", code=2)
 
 
-def test_a_url_selects_the_keyspace_only_for_records_that_name_none(world, tmp_path):
+@pytest.mark.parametrize("keyspace", ["shop", "default"])
+def test_load_writes_only_to_the_keyspace_in_the_url(world, tmp_path, monkeypatch, keyspace):
+    monkeypatch.setenv("KVBUS_CONNECT", f"kvbus://127.0.0.1:7400/{keyspace}")
     records = [{"key": "unnamed", "value": "1"}, {"key": "named", "value": "2", "keyspace": "bank"}]
     (file := tmp_path / "records.jsonl").write_text("\n".join(map(json.dumps, records)))
-    assert "2 keys loaded into bank, shop" in kvbus("load", file)
-    assert [[each.key for each in world.client(keyspace=name).scan()] for name in NAMES] == [
-        [],
-        [b"unnamed"],
-        [b"named"],
-    ]
+    assert f"line 2 is for keyspace 'bank', but --ks or the URL names '{keyspace}'" in kvbus("load", file, code=1)
+    assert [list(world.client(keyspace=name).scan()) for name in NAMES] == [[], [], []]
+    monkeypatch.setenv("KVBUS_CONNECT", "kvbus://127.0.0.1:7400/?routing=direct")
+    assert "2 keys loaded into bank, default" in kvbus("load", file)
 
 
 def test_a_dump_raises_the_revisions_of_the_keyspace_in_the_url(world, tmp_path, monkeypatch):

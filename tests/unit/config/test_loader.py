@@ -254,6 +254,12 @@ def test_a_wrong_key_in_the_file_is_named(tmp_path: Path, text: str, message: st
     assert refusal(tmp_path, MINIMAL + text) == message
 
 
+def test_oversized_file_or_number_is_refused(tmp_path: Path) -> None:
+    assert refusal(tmp_path, "#" * (5 << 20)).startswith("FILE cannot be read: it exceeds 4,194,304 bytes")
+    for base in ("", "0x"):
+        assert refusal(tmp_path, f"a = {base}{'9' * 5000}").startswith("FILE has a number with too many digits")
+
+
 def test_invalid_toml_is_reported_with_its_position(tmp_path: Path) -> None:
     assert (
         refusal(tmp_path, "[node\n")

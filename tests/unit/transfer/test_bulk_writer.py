@@ -145,10 +145,15 @@ def test_load_does_not_wait_for_each_batch_if_no_node_responds(monkeypatch):
     assert len(batch_seconds(monkeypatch, 5.0, 100e6, TIMEOUT)) == 2 * attempts
 
 
-def test_stored_records_that_repeat_a_remembered_key_are_counted_across_chunks(monkeypatch):
-    monkeypatch.setattr(bulk_writer, "_REMEMBERED_KEYS", 2)
+def test_stored_records_that_repeat_a_key_are_counted_across_chunks():
     tally = Tally()
     loading = store(lambda operation: Unauthorized("no") if operation.key == b"refused" else STORED, tally, [])
     loading.write_chunk([(1, record("refused", "1")), (2, record("a", "1", "2")), (3, record("b", "1"))])
     loading.write_chunk([(line, record(key, "2")) for line, key in enumerate(["refused", "c", "b", "c", "a"], 4)])
-    assert (tally.loaded, tally.repeated, tally.first_repeat) == (6, 2, (6, b"b"))
+    assert (tally.loaded, tally.repeated, tally.first_repeat) == (6, 3, (6, b"b"))
+
+
+def test_repetition_is_noticed_after_many_keys():
+    tally, keys = Tally(), [*range(300_000), 299_999]
+    store(lambda _: STORED, tally, [])._count_repeats(enumerate((Record(b"%d" % key, ()) for key in keys), 1))
+    assert (tally.repeated, tally.first_repeat) == (1, (300_001, b"299999"))

@@ -154,3 +154,21 @@ def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
         3,
         "a quote is opened here and never closed; close it, or check whether the file is truncated",
     )
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", "|", ", "])
+@pytest.mark.parametrize("title", ["", '"Prices,\nSKU"\n'])
+def test_title_of_a_column_may_have_a_line_break(separator: str, title: str) -> None:
+    table = title + 'No,"Unit\nprice",SKU,Name\r\n1,2.50,A17,Pump\r\n'.replace(",", separator)
+    assert read(table, Columns("SKU", "Name", True)) == [(table.count("\n"), Record(b"A17", (Version(b"Pump", None),)))]
+    assert pairs(read(table, Columns("SKU", "Unit price", True))) == {"A17": "2.50"}
+
+
+def test_rest_of_an_oversized_cell_is_not_read_as_rows(monkeypatch) -> None:
+    monkeypatch.setattr("kvbus.transfer.csv_tables._MAX_CELL_CHARACTERS", 20)
+    limit = csv.field_size_limit()
+    try:
+        ((line, problem),) = read(f'key,value\na,"{"x" * 30}\nb,2\n"\n')
+    finally:
+        csv.field_size_limit(limit)
+    assert (line, "a cell exceeds 20 characters" in str(problem)) == (2, True)

@@ -64,3 +64,17 @@ def test_dropped_consul_metadata_is_reported(fields, dropped) -> None:
     found, notes = read(json.dumps([{"Key": "cart", "Flags": 0, "Value": "YXBwbGU=", **fields}]))
     assert found == STORED[:1]
     assert [word for word in ("flags", "sessions") if word in " ".join(notes)] == dropped
+
+
+@pytest.mark.parametrize("without_flags", [0, 1])
+def test_consul_entry_without_flags_is_decoded_like_the_others(without_flags) -> None:
+    exported = [{"key": "cart", "flags": 0, "value": "YXBwbGU="} for _ in range(2)]
+    del exported[without_flags]["flags"]
+    assert read(json.dumps(exported))[0] == [STORED[0]] * 2
+
+
+@pytest.mark.parametrize("entry", [CART, {"key": "cart", "flags": 0, "value": "YXBwbGU="}])
+def test_lines_do_not_mix_plain_and_encoded_values(entry) -> None:
+    lines = [json.dumps(entry) + "\n", '{"key": "a", "value": "blue", "ttl_ms": 5}\n']
+    assert "has other fields" in str(read("".join(lines))[0][1])
+    assert "stored as plain text" in str(read("".join(reversed(lines)))[0][1])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
 from kvbus.transfer.csv_tables import Columns
-from kvbus.transfer.file_formats import entries
+from kvbus.transfer.file_formats import bounded_lines, entries
 from kvbus.transfer.records import KNOWN, BadRecord, Record, Version, record_line
 
 PEAR = ("pear", "2.50", None)
@@ -26,7 +26,7 @@ def read(content: bytes) -> tuple[list[tuple[str, str, int | None]], dict[int, s
     """Return the file's pairs, and its problems by line."""
     found: list[tuple[str, str, int | None]] = []
     problems: dict[int, str] = {}
-    for line, entry in entries(opened_text(BufferedReader(BytesIO(content)))):
+    for line, entry in entries(bounded_lines(opened_text(BufferedReader(BytesIO(content))))):
         if isinstance(entry, BadRecord):
             problems[line] = str(entry)
         else:
@@ -187,6 +187,9 @@ def test_truncated_file_is_reported() -> None:
         (b"key\na\n", "no column value"),
         (b"key,value,colour\na,1,red\n", "unknown column 'colour'"),
         (b"PK\x03\x04" + bytes(99), "save it as CSV"),
+        (bytes(8) + b"\x04" + bytes(7) + b"\xed\xda\x0c\xed", "snapshot of etcd.*etcdctl get"),
+        (b'{"Shop": [{"PutRequest": {"Item": {"id": {"S": "a"}}}}]}', "DynamoDB's batch-write-item.*jq"),
+        (b'{"Items": [{"id": {"S": "a"}}], "Count": 1, "ScannedCount": 1}', "DynamoDB's scan.*jq"),
     ],
 )
 def test_file_in_an_unknown_format_is_rejected_entirely(content: bytes, reason: str) -> None:
@@ -282,3 +285,43 @@ def test_key_option_takes_the_keys_of_documents_from_a_field(layout, given_id):
 def test_single_document_without_a_usable_key_is_not_read_as_a_map_of_keys(given_id):
     ((_, problem),) = entries([f'{{"id": {given_id}}}'], Columns("id"))
     assert "must be text" in str(problem)
+
+
+@pytest.fixture
+def low_limits(monkeypatch):
+    monkeypatch.setattr("kvbus.transfer.file_formats.MAX_LINE_CHARACTERS", 50)
+    monkeypatch.setattr("kvbus.transfer.file_formats.MAX_DOCUMENT_CHARACTERS", 500)
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])
+def test_oversized_json_line_is_skipped(low_limits, position):
+    lines = ['{"key": "a", "value": "1"}'] * 2
+    lines.insert(position, json.dumps({"key": "long", "value": "x" * 1000}))
+    assert read("\n".join([*lines, "bad"]).encode()) == (
+        [("a", "1", None)] * 2,
+        {
+            position + 1: "the line exceeds 50 characters; store less in one record",
+            4: "not JSON (Expecting value at column 1)",
+        },
+    )
+
+
+def test_oversized_line_ends_a_table(low_limits):
+    assert read(b"key,value\na,1\nb," + b"x" * 99 + b"\nc,3\n") == (
+        [("a", "1", None)],
+        {3: "the line exceeds 50 characters; nothing after it was read"},
+    )
+    with pytest.raises(ConfigError, match="line 2: the line exceeds"):
+        read(b"title\nkey,value," + b"x" * 99)
+
+
+def test_document_has_its_own_limit(low_limits):
+    for document in ({"a": "x" * 400}, [{"key": "a", "value": "x" * 400}]):
+        assert read(json.dumps(document).encode()) == ([("a", "x" * 400, None)], {})
+        with pytest.raises(ConfigError, match="exceeds 500 characters in line 1"):
+            read(json.dumps(document).replace("x", "xx").encode())
+
+
+@pytest.mark.parametrize("field", ["value", "value_b64"])
+def test_value_that_no_keyspace_accepts_is_a_bad_line(field):
+    assert "more than 1 MiB" in read(json.dumps({"key": "a", field: "x" * (2 << 20)}).encode())[1][1]

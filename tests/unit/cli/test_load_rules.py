@@ -1,0 +1,100 @@
+"""Where ``kvbus load`` writes, what a collection reads afterwards, and when the command fails."""
+
+import json
+
+import pytest
+
+from kvbus.core.keyspace import Keyspace
+from tests.sim.worlds import settled_world
+from tests.unit.cli.simulated_commands import connect_commands, kvbus
+
+NAMES = ("default", "shop", "bank")
+
+
+@pytest.fixture
+def world(monkeypatch):
+    keyspaces = {name: Keyspace(name=name) for name in NAMES}
+    world = settled_world(3, seed=1, partitions=4, keyspaces=keyspaces, run_seconds=3)
+    connect_commands(world, monkeypatch)
+    return world
+
+
+@pytest.fixture
+def load(world, tmp_path):
+    def run(text, *options, code=0):
+        (file := tmp_path / "file").write_text(text)
+        return kvbus("load", file, *options, code=code)
+
+    return run
+
+
+@pytest.fixture
+def dumps(world, tmp_path):
+    """Return the lines of a dump of each keyspace. The keyspaces are empty again."""
+    lines = {}
+    for name in NAMES:
+        client, file = world.client(keyspace=name), tmp_path / f"{name}.jsonl"
+        client.put_many(dict.fromkeys("abc", json.dumps(name)))
+        kvbus("dump", "--ks", name, "--output", file)
+        client.delete_many([*"abc"])
+        lines[name] = file.read_text().splitlines(keepends=True)
+    return lines
+
+
+def counts(world):
+    return [len(list(world.client(keyspace=name).scan())) for name in NAMES]
+
+
+def test_each_dump_goes_to_the_keyspace_that_it_names(world, load, dumps):
+    load("".join(dumps["shop"]))
+    assert counts(world) == [0, 3, 0]
+    load("".join(dumps["bank"] + dumps["default"] + dumps["shop"]))
+    assert [json.loads(world.client(keyspace=name).get("b").value) for name in NAMES] == [*NAMES]
+
+
+def test_dump_that_begins_among_other_records_needs_a_keyspace(world, load, dumps):
+    for lines in (dumps["shop"][::-1], dumps["bank"][:1] + dumps["shop"]):
+        assert "begins a dump of 'shop'" in load("".join(lines), code=1)
+    assert counts(world) == [0, 0, 0]
+    load("".join(dumps["shop"][::-1]), "--ks", "bank")
+    assert counts(world) == [0, 0, 3]
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2])
+def test_dump_that_lacks_any_line_needs_partial(load, dumps, lost):
+    del dumps["shop"][lost]
+    assert "the dump is incomplete" in load("".join(dumps["shop"]), "--last-wins", code=1)
+    load("".join(dumps["shop"]), "--partial")
+
+
+def test_repeated_key_needs_last_wins(world, load):
+    table = "key,value\na,1\nb,2\na,3\n"
+    (problem,) = json.loads(load(table, "--partial", "-o", "json", code=1))["problems"]
+    assert "earlier value: 1; the first is a in line 4" in problem
+    assert load(table, "--last-wins").startswith("3 records loaded")
+    assert world.client().get("a").value == b"3"
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "expected"),
+    [
+        ((), 1, {"word": "dark", "number": 1}),
+        (("--strings", "text"), 0, {"word": "dark", "number": 1, "digits": "10115", "quoted": '"dark"'}),
+        (("--strings", "json"), 1, {"number": 1, "digits": 10115, "quoted": "dark"}),
+    ],
+)
+def test_collection_gets_a_string_only_in_the_form_that_was_meant(world, load, options, code, expected):
+    settings = {"word": "dark", "number": 1, "digits": "10115", "quoted": '"dark"'}
+    assert ("--strings text" in load(json.dumps(settings), "--collection", "c/", *options, code=code)) == bool(code)
+    assert dict(world.client().collection("c/").items()) == expected
+
+
+def test_cells_that_a_collection_cannot_read_are_counted(load):
+    assert "are not JSON: 1;" in load('key,value\na,dark\nb,"""dark"""\nc,100\n', "--collection", "c/")
+
+
+def test_dump_keeps_its_values_in_the_collection_of_its_keyspace(world, load, dumps):
+    collection = world.client(keyspace="shop").collection("c/", hash_tag=True)
+    collection.put("a", "old")
+    load("".join(dumps["shop"]), "--collection", "c/")
+    assert dict(collection.items()) == dict.fromkeys("abc", "shop")
