@@ -21,7 +21,7 @@ from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
 from kvbus.cli.status.survey import Survey, lost_links
 from kvbus.client.replies import Fields
-from kvbus.core.capabilities import keyspace_capabilities
+from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 
 
 def cluster_view(monitor: Monitor) -> dict[str, object]:
@@ -72,7 +72,8 @@ def raft_leaders(survey: Survey) -> list[str | None]:
 
     Only a node's report about itself counts, because the others keep naming a dead leader until an election.
     """
-    leaders: list[str | None] = [None] * len(cast("Sequence[object]", survey.topology.get("leaders", ())))
+    partitions = len(cast("Sequence[object]", survey.topology["owners"]))
+    leaders: list[str | None] = [None] * partitions if survey.topology.get("raft_keyspaces") else []
     for name, report in survey.reports.items() if leaders else ():
         for partition, index in enumerate(cast("Sequence[int | None]", report.topology.get("leaders", ()))):
             if index is not None and cast("Sequence[Fields]", report.topology["nodes"])[index]["name"] == name:
@@ -84,7 +85,12 @@ def _keyspaces(survey: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
     owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
     replicas = replica_set(owners[0], cast("Sequence[Fields]", survey.topology["nodes"]))
     return [
-        {**each, "name": name, "guarantees": guarantees(each, keyspace_capabilities(survey.hello, name), replicas)}
+        {
+            **each,
+            "name": name,
+            "guarantees": guarantees(each, capabilities := keyspace_capabilities(survey.hello, name), replicas),
+            "checks_versions": capabilities.is_linearizable or keeps_siblings(capabilities, each),
+        }
         for name, each in settings.items()
     ]
 

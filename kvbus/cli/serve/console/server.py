@@ -21,14 +21,14 @@ from kvbus.cli.options import DEFAULT_DEADLINE_MS
 from kvbus.cli.serve.console.cluster_view import cluster_view
 from kvbus.cli.serve.console.key_view import key_page, key_view
 from kvbus.cli.status.monitor import Monitor, direct_client
-from kvbus.client import AsyncClient
+from kvbus.client import AsyncClient, Siblings
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.gateway.http import keys
 from kvbus.gateway.http.access import bearer_token, unauthenticated
 from kvbus.gateway.http.app import App
 from kvbus.gateway.http.connection import serving
 from kvbus.gateway.http.listing import CURSOR, LIMIT, PREFIX
-from kvbus.gateway.http.operation import NAME, Call, Operation, Parameter
+from kvbus.gateway.http.operation import NAME, Call, Operation, Parameter, integer
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.users import DEFAULT_USER, User
 
@@ -41,6 +41,8 @@ _LIST_PATH = "/console/keys/{keyspace}"
 # A browser cannot put the keys "." and ".." into a path, so the console passes every key in the query string.
 _KEY_PATH = "/console/key/{keyspace}"
 _KEY = keys.KEY._replace(location="query")
+_TTL = Parameter("ttl_ms", "query", integer(1, 1 << 46), "The TTL in milliseconds.", is_required=True)
+_REV = Parameter("rev", "query", integer(0, (1 << 64) - 1), "The revision that the key must have (CP).")
 _SIDES = Parameter("sides", "query", NAME, "The sides, as for kvbus partition.", is_required=True)
 
 
@@ -76,6 +78,7 @@ class _Console:
         return [
             Operation("list", "GET", _LIST_PATH, self._keys, "List keys", (keys.KEYSPACE, PREFIX, LIMIT, CURSOR)),
             *writes,
+            Operation("touch", "PATCH", _KEY_PATH, self._touch, "Set a TTL", (keys.KEYSPACE, _KEY, _TTL, _REV)),
             Operation("inspect", "GET", _KEY_PATH, self._key, "Inspect a key", (keys.KEYSPACE, _KEY)),
             Operation("cluster", "GET", "/console/cluster", self._cluster, "Survey the cluster"),
             Operation("partition", "POST", "/console/partition", self._partition, "Partition the nodes", (_SIDES,)),
@@ -94,6 +97,15 @@ class _Console:
 
     async def _key(self, call: Call) -> Response:
         return JSONResponse(await key_view(call, self._monitor.survey()))
+
+    async def _touch(self, call: Call) -> Response:
+        client, key = call.user.client, call.arguments["key"]
+        degraded_before = client.degraded_writes
+        try:
+            touched = await client.touch(key, call.arguments["ttl_ms"], **call.options(_REV))
+        except Siblings:
+            touched = False
+        return JSONResponse({"touched": touched, "degraded": client.degraded_writes > degraded_before})
 
     async def _partition(self, call: Call) -> Response:
         try:

@@ -12,6 +12,8 @@ export function takeToken() {
   history.replaceState(null, "", "#cluster");
 }
 
+export const hasToken = () => Boolean(sessionStorage.getItem("token"));
+
 export class ApiError extends Error {
   constructor({ code, message, definite }) {
     super(message);
@@ -39,9 +41,18 @@ export async function request(method, path, { query = {}, node, etag, body } = {
   return content;
 }
 
-/** Reads (GET), writes (PUT) or deletes (DELETE) a key. */
-export const keyRequest = (method, { keyspace, key, node }, { ttl_ms, ...options } = {}) =>
-  request(method, `console/key/${encodeURIComponent(keyspace)}`, { query: { key, ttl_ms }, node, ...options });
+/** Reads (GET), writes (PUT), touches (PATCH) or deletes (DELETE) a key. */
+export const keyRequest = (method, { keyspace, key, node }, { ttl_ms, rev, ...options } = {}) =>
+  request(method, `console/key/${encodeURIComponent(keyspace)}`, { query: { key, ttl_ms, rev }, node, ...options });
+
+/** Reads a key before a write. A failure is definite, because it leaves no doubt that nothing was written. */
+export const readBeforeWrite = (place) =>
+  keyRequest("GET", place).catch(({ code, message }) => Promise.reject(new ApiError({ code, message, definite: true })));
+
+/** Returns whether a read has found a set or a map. */
+export const isCollection = (found) => Boolean(found?.members || found?.fields);
+
+export const exists = (found) => isCollection(found) || found?.values.length > 0;
 
 /** Returns the message for a failed write, which must say whether the write may have happened. */
 export const writeFailure = (error) =>

@@ -1,52 +1,52 @@
-// The view of one key: its version and replicas, its siblings, and the form that edits it.
+// The view of one key: its version and replicas, its siblings, and the form that edits it. key_edit.js has the state.
 
-import { keyRequest, writeFailure } from "./api.js";
+import { exists, isCollection } from "./api.js";
 import { byId, html, notice, onClick, render } from "./dom.js";
-import { duration, fromBase64, fromJson, fromText, keyLabel, plural, readable, size, toBase64, toText } from "./format.js";
-import { indented, jsonError, laidOutLike } from "./json.js";
+import { duration, fromJson, fromText, keyText, plural, readable, size, toText } from "./format.js";
+import { indented, jsonError } from "./json.js";
+import { KeyEdit } from "./key_edit.js";
 import { colour } from "./ring.js";
 
 const [MIN_ROWS, MAX_ROWS] = [7, 20];
-const [form, title, name, value, encoding, ttl] = ["editor", "key-name", "name", "value", "encoding", "ttl"].map(byId);
+const FIELDS = ["name", "value", "encoding", "ttl"];
+const [form, title, coordinator] = ["editor", "key-name", "coordinator"].map(byId);
 let cluster;
-/** The open key: {place, onWritten, found, isBusy}. A new key has no `place.key`, and `found` is the last read. */
+/** The open key, or null. */
 let current = null;
-/** The stored value that the form's TTL was taken from. It is undefined once the user has edited the TTL. */
-let ttlSource;
-/** The text that the form's value was taken from, before it was indented. */
-let textSource = "";
+/** The other keys that have a draft, a write in flight, or a warning that the user has not seen. */
+let waiting = [];
+/** The read whose values are on the page. They can be large, so they are drawn only once. */
+let drawn;
 
-export function setCluster(latest) {
-  cluster = latest;
-}
+/** Reports the events "select", when another key or none is opened, and "write". */
+export const editorEvents = new EventTarget();
 
-const say = (...notices) => render(byId("key-status"), notices);
+export const isOpen = (keyspace, key) => current !== null && isEditOf(current, keyspace, key);
+
+const isEditOf = (edit, keyspace, key) => edit.keyspace === keyspace && edit.key?.join() === key?.join();
+
+const isUnsaved = (edit) => edit.hasDraft || edit.isWriting;
+
+const settingsOf = (edit) => cluster.keyspaces.find(({ name }) => name === edit.keyspace);
 
 const fact = (term, ...content) => html("div", {}, html("dt", {}, term), html("dd", {}, content));
 
 const chip = (node, detail) =>
   html("span", { class: "chip" }, html("i", { class: `swatch ${colour(cluster, node)}` }), node, detail && html("small", {}, detail));
 
-const lifetime = (ms) => (ms == null ? "no expiry" : `expires in ${duration(ms)}`);
-
-const isCollection = (found) => Boolean(found?.members || found?.fields);
-
-const exists = (found) => isCollection(found) || found?.values.length > 0;
+const lifetime = (ms) => (ms === null ? "no expiry" : ms > 0 ? `expires in ${duration(ms)}` : "expired, unless it was renewed");
 
 const shown = (data) => readable(typeof data === "string" ? fromText(indented(data)) : fromJson(data), { keepLines: true });
-
-const label = ({ place, found }) => keyLabel(place.key, found?.decoded);
 
 /** Shows a set or a map. After concurrent writes of different types, a key may have a plain value as well. */
 function collection({ values, members = [], fields = [] }) {
   const part = (heading, rows) => rows.length > 0 &&
     html("table", {}, html("caption", {}, heading), html("tbody", {}, rows.map((cells) =>
       html("tr", {}, cells.map((data) => html("td", { class: "text" }, shown(data)))))));
-  return [
+  return html("div", { tabindex: 0, role: "group", "aria-label": "Contents" },
     part("Value", values.map((data) => [data])),
     part(`Set of ${plural(members.length, "member")}`, members.map((data) => [data])),
-    part(`Map of ${plural(fields.length, "field")}`, fields),
-  ];
+    part(`Map of ${plural(fields.length, "field")}`, fields));
 }
 
 function facts(found) {
@@ -55,124 +55,129 @@ function facts(found) {
     fact(`Replicas of partition ${found.partition}`, found.replicas.map(({ node, role }) => chip(node, role))),
     found.clock.length > 0 && fact("Vector clock", found.clock.map(([node, writes]) => chip(node, String(writes)))),
     found.rev !== null && fact("Revision", found.rev),
-    (isSingle || isCollection(found)) && fact("TTL", lifetime(found.ttls_ms[0])),
+    (isSingle || isCollection(found)) && fact("TTL", html("span", { "data-ttl": 0 })),
     isSingle && fact("Size", size(fromJson(found.values[0]).length)),
-    found.decoded && fact("Stored key", html("span", { class: "text" }, readable(current.place.key))));
+    found.decoded && fact("Stored key", html("span", { class: "text" }, keyText(current.key))));
 }
 
 const sibling = (data, index) =>
   html("li", {},
     html("pre", { class: "text" }, shown(data)),
     html("div", {},
-      html("small", {}, lifetime(current.found.ttls_ms[index])),
+      html("small", { "data-ttl": index }),
       html("button", { type: "button", "data-sibling": index, "aria-label": `Use sibling ${index + 1}` }, "Use this")));
 
-/** Returns the bytes as text if a text area would keep them unchanged. It would alter carriage returns. */
-function editable(bytes) {
-  const text = toText(bytes);
-  return text === null || /[\r\0]/.test(text) ? null : text;
-}
-
-function showText(text) {
-  textSource = text;
-  value.value = indented(text);
-  value.rows = Math.min(Math.max(value.value.split("\n").length, MIN_ROWS), MAX_ROWS);
-}
-
-function edit(data, ttlMs) {
-  const bytes = fromJson(data ?? "");
-  ttlSource = data;
-  const text = editable(bytes);
-  encoding.value = text === null ? "base64" : "text";
-  showText(text ?? toBase64(bytes));
-  ttl.value = ttlMs == null ? "" : Math.ceil(ttlMs / 1000);
-}
-
-function decoded(as) {
-  try {
-    return as === "text" ? fromText(laidOutLike(textSource, value.value)) : fromBase64(value.value);
-  } catch {
-    throw new Error("the value is not valid Base64");
-  }
-}
-
-function draw() {
-  const found = current?.found;
-  const isNew = Boolean(current && !current.place.key);
-  const hasSiblings = found?.values.length > 1;
-  byId("no-key").hidden = Boolean(current);
-  title.hidden = byId("key-actions").hidden = !current;
-  form.hidden = byId("save").hidden = (!isNew && !found) || isCollection(found);
-  byId("name-field").hidden = !isNew;
-  byId("reload").hidden = isNew;
-  byId("delete").hidden = !exists(found);
-  name.required = isNew;
-  title.classList.toggle("text", !isNew);
-  render(title, isNew ? "New key" : current && label(current));
-  render(byId("save"), hasSiblings ? "Resolve siblings" : "Save");
-  render(byId("value-label"), hasSiblings ? "Merged value" : "Value");
+function drawStored(found) {
   render(byId("key-facts"), found && facts(found));
   render(byId("collection"), isCollection(found) && collection(found));
-  render(byId("siblings"), hasSiblings && [
+  render(byId("siblings"), found?.values.length > 1 && [
     notice("warn", `This key has ${found.values.length} siblings from concurrent writes. Choose one or merge them below.`),
     html("ul", { class: "siblings", "aria-label": "Siblings" }, found.values.map(sibling)),
   ]);
 }
 
-async function load(mine, ...notices) {
-  try {
-    const found = await keyRequest("GET", mine.place);
-    if (mine !== current) return;
-    mine.found = found;
-    edit(found.values[0], found.ttls_ms[0]);
-    say(notices,
-      !exists(found) && !notices.length && notice("info", "This key does not exist."),
-      found.degraded && notice("warn", "Too few replicas responded, so this value may be stale."));
-    draw();
-  } catch (error) {
-    if (mine === current) say(notices, notice("bad", `The key cannot be read: ${error.message}.`));
-  }
+const writeStatus = ({ isWriting, outcome }) => (isWriting ? notice("info", "The write is in progress.") : outcome && notice(...outcome));
+
+function status({ found, outcome, readError, isWriting }) {
+  return [
+    writeStatus(current),
+    readError && notice("bad", `The key cannot be read: ${readError.message}.`),
+    found && !exists(found) && !outcome && !isWriting && notice("info", "This key does not exist."),
+    found?.degraded && notice("warn", "Too few replicas responded, so this value may be stale."),
+  ];
 }
 
-function open(opened) {
-  current = opened;
-  say();
+function waitingKey(edit, index) {
+  const [name, isDropped] = [edit.key ? edit.label : `${edit.label} ${edit.form.name}`, !settingsOf(edit)];
+  const button = (action, text) => html("button", { type: "button", [action]: index, "aria-label": `${text} ${name}` }, text);
+  return html("li", {},
+    html("div", {},
+      html("span", {}, html("b", { class: "text" }, name), html("small", {}, `in ${edit.keyspace}${edit.hasDraft ? ", not saved" : ""}`)),
+      !isDropped && button("data-open", "Open"),
+      !edit.isWriting && button("data-discard", edit.hasDraft ? "Discard" : "Dismiss")),
+    writeStatus(edit),
+    isDropped && notice("warn", `The keyspace ${edit.keyspace} has been dropped.`),
+    isDropped && edit.hasDraft && html("pre", { class: "text" }, edit.form.value));
+}
+
+function drawForm() {
+  // Assigning the same text would move the caret.
+  for (const field of FIELDS.filter((each) => byId(each).value !== current.form[each])) {
+    byId(field).value = current.form[field];
+    if (field === "value") byId(field).rows = Math.min(Math.max(current.form.value.split("\n").length, MIN_ROWS), MAX_ROWS);
+  }
+  byId("name-field").hidden = byId("name").disabled = Boolean(current.key);
+  byId("name").readOnly = current.isWriting;
+  const hasSiblings = current.found?.values.length > 1;
+  render(byId("value-label"), hasSiblings ? "Merged value" : "Value");
+  render(byId("save"), hasSiblings ? "Resolve siblings" : "Save");
+  byId("save").hidden = form.hidden || isCollection(current.found);
+  byId("reload").hidden = !current.key;
+  byId("discard").hidden = !current.hasDraft;
+  byId("delete").hidden = !exists(current.found);
+  for (const button of byId("key-actions").children) button.setAttribute("aria-disabled", current.isWriting);
+}
+
+function draw() {
+  waiting = waiting.filter((edit) => isUnsaved(edit) || (edit.outcome && edit.outcome[0] !== "good"));
+  byId("waiting").hidden = !waiting.length;
+  render(byId("waiting-keys"), waiting.map(waitingKey));
+
+  const [found, newerValue] = [current?.found, current?.newerValue ?? null];
+  if (found !== drawn) drawStored((drawn = found));
+  for (const each of document.querySelectorAll("[data-ttl]")) render(each, lifetime(current.remainingMs(each.dataset.ttl)));
+  byId("no-key").hidden = Boolean(current);
+  title.hidden = byId("key-actions").hidden = !current;
+  title.classList.toggle("text", Boolean(current?.key));
+  render(title, current?.label);
+  render(byId("key-status"), current && status(current));
+  render(byId("newer-value"), newerValue !== null && [
+    notice("warn", "The key has changed to the following value. Saving replaces it with your text."),
+    html("pre", { class: "text" }, shown(newerValue)),
+  ]);
+  form.hidden = !current || (!current.hasDraft && Boolean(current.key) && (!found || isCollection(found)));
+  byId("unversioned").hidden = !current || settingsOf(current)?.checks_versions !== false;
+  if (current) drawForm();
+}
+
+function select(edit) {
+  if (current && current !== edit && isUnsaved(current)) waiting.push(current);
+  waiting = waiting.filter((each) => each !== edit);
+  if (current !== edit) form.reset();
+  current = edit;
   draw();
+  editorEvents.dispatchEvent(new CustomEvent("select", { detail: edit?.keyspace }));
 }
 
-export const closeKey = () => open(null);
+const editOf = (keyspace, key) =>
+  [current, ...waiting].find((edit) => edit && isEditOf(edit, keyspace, key)) ?? new KeyEdit(keyspace, key, draw);
 
-/** Shows a key. `onWritten` is called with the key after each change. */
-export function openKey(place, onWritten, { takesFocus = true } = {}) {
-  open({ place, onWritten });
-  if (takesFocus) title.focus();
-  load(current);
+export function setCluster(latest) {
+  cluster = latest;
+  if (current && !settingsOf(current)) closeKey();
+  else draw();
 }
 
-export function newKey(place, prefix, onWritten) {
-  open({ place, onWritten });
-  edit(undefined, null);
-  name.value = prefix;
-  name.focus();
+export const closeKey = () => select(null);
+
+/** Shows a key. A draft continues with the version that it was written for. */
+export function openKey(keyspace, key) {
+  select(editOf(keyspace, key));
+  title.focus();
+  if (!isUnsaved(current)) current.load(coordinator.value);
 }
 
-/** Runs a write, which returns null if the user cancels it, and shows its outcome. After a failure, the form keeps what the user has typed. */
-async function change(done, write) {
-  const mine = current;
-  if (mine.isBusy) return;
-  mine.isBusy = true;
-  try {
-    const written = await write(mine);
-    if (!written) return;
-    const { degraded } = written;
-    mine.onWritten(mine.place.key);
-    await load(mine, notice(degraded ? "warn" : "good", degraded ? `${done} on fewer replicas than the keyspace asks for.` : `${done}.`));
-    if (mine === current && !document.activeElement.checkVisibility()) title.focus();
-  } catch (error) {
-    say(notice("bad", error.code === "conflict" ? "Nothing was written, because the key has changed. Copy your text, then reload the key." : writeFailure(error)));
-  } finally {
-    mine.isBusy = false;
-  }
+export function newKey(keyspace, prefix) {
+  const edit = editOf(keyspace, null);
+  if (!isUnsaved(edit)) edit.form.name = prefix;
+  select(edit);
+  byId("name").focus();
+}
+
+function reload() {
+  if (!current?.key || current.isWriting) return;
+  current.outcome = null;
+  current.load(coordinator.value);
 }
 
 /** Opens a dialog, and resolves to whether the user has confirmed it. */
@@ -190,51 +195,44 @@ async function mayReplace(values, body) {
   return confirmed(byId("confirm-json"));
 }
 
-/** Reads a key before a write. A failure is thrown as a plain error, because it leaves no doubt that nothing was written. */
-const readBeforeWrite = (place) => keyRequest("GET", place).catch((error) => Promise.reject(new Error(error.message)));
-
-/** Returns the TTL to write. An unedited field may be outdated, and a new TTL does not change the key's ETag. */
-async function ttlToSave(place) {
-  const [source, typed] = [ttlSource, ttl.value ? Math.ceil(ttl.valueAsNumber * 1000) : null];
-  if (source === undefined) return typed;
-  const { values, ttls_ms } = await readBeforeWrite(place);
-  const index = values.length === 1 ? 0 : values.findIndex((data) => JSON.stringify(data) === JSON.stringify(source));
-  return index < 0 ? typed : ttls_ms[index] == null ? null : Math.max(1, ttls_ms[index]);
+function mayDelete() {
+  render(byId("confirm-key"), current.label);
+  return confirmed(byId("confirm"));
 }
 
-ttl.addEventListener("input", () => (ttlSource = undefined));
+async function afterWrite(edit, write) {
+  if (!(await write)) return;
+  editorEvents.dispatchEvent(new Event("write"));
+  const focused = document.activeElement;
+  if (edit === current && (focused === document.body || !focused.checkVisibility())) title.focus();
+}
+
+for (const field of ["name", "value", "ttl"]) byId(field).addEventListener("input", ({ target }) => current.type(field, target.value));
+byId("encoding").addEventListener("input", ({ target }) => current.setEncoding(target.value));
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  change("Saved", async (mine) => {
-    const body = decoded(encoding.value);
-    if (!(await mayReplace(mine.found?.values ?? [], body))) return null;
-    const place = { key: fromText(name.value), ...mine.place };
-    const ttl_ms = await ttlToSave(place);
-    const found = mine.found ?? (await readBeforeWrite(place));
-    if (!mine.found && exists(found)) throw new Error("this key exists already; open it from the list");
-    const written = await keyRequest("PUT", place, { body, ttl_ms, etag: found.etag });
-    mine.place = place;
-    return written;
-  });
+  if (!isCollection(current.found)) afterWrite(current, current.save(coordinator.value, mayReplace));
 });
-encoding.addEventListener("change", () => {
-  const previous = encoding.value === "text" ? "base64" : "text";
-  try {
-    const bytes = decoded(previous);
-    const converted = previous === "text" ? toBase64(bytes) : editable(bytes);
-    if (converted === null) throw new Error("the value is not plain text");
-    showText(converted);
-  } catch (error) {
-    encoding.value = previous;
-    say(notice("warn", `The encoding stays Base64, because ${error.message}.`));
-  }
+byId("delete").addEventListener("click", () => afterWrite(current, current.delete(coordinator.value, mayDelete)));
+byId("reload").addEventListener("click", reload);
+coordinator.addEventListener("change", reload);
+byId("discard").addEventListener("click", () => {
+  if (current.isWriting) return;
+  current.discard();
+  if (current.key) title.focus();
+  else closeKey();
 });
-onClick(byId("siblings"), "data-sibling", ({ dataset: { sibling: index } }) => {
-  edit(current.found.values[index], current.found.ttls_ms[index]);
-  value.focus();
+onClick(byId("siblings"), "data-sibling", async ({ dataset }) => {
+  const [edit, found] = [current, current.found];
+  if (edit.hasTypedValue && !(await confirmed(byId("confirm-sibling")))) return;
+  if (edit.found === found) edit.chooseSibling(dataset.sibling);
+  byId("value").focus();
 });
-byId("reload").addEventListener("click", () => load(current));
-byId("delete").addEventListener("click", async () => {
-  render(byId("confirm-key"), label(current));
-  if (await confirmed(byId("confirm"))) change("Deleted", ({ place, found }) => keyRequest("DELETE", place, { etag: found.etag }));
+onClick(byId("waiting"), "data-open", ({ dataset }) => {
+  select(waiting[dataset.open]);
+  title.focus();
+});
+onClick(byId("waiting"), "data-discard", ({ dataset }) => waiting[dataset.discard].discard());
+addEventListener("beforeunload", (event) => {
+  if ([current, ...waiting].some((edit) => edit && isUnsaved(edit))) event.preventDefault();
 });

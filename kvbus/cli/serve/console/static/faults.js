@@ -1,17 +1,17 @@
 // The page "Faults": partition the nodes, write on each side, and heal.
 
-import { keyRequest, request } from "./api.js";
-import { reveal } from "./data.js";
+import { ApiError, exists, isCollection, keyRequest, readBeforeWrite, request } from "./api.js";
+import { offeredKeyspaces, reveal } from "./data.js";
 import { byId, html, notice, onClick, pill, render, setOptions } from "./dom.js";
-import { fromJson, fromText, readable } from "./format.js";
-import { drawRing, isDown } from "./ring.js";
+import { fromJson, fromText, plural, readable } from "./format.js";
+import { dataCentres, drawRing, isDown } from "./ring.js";
 
 const SIDES = ["a", "b"];
 const MODES = ["ap", "cp"];
 const keyInput = byId("demo-key");
 let cluster;
 let onSideB = null;
-/** The last write and the last read of each side and mode, by "side mode". */
+/** The last write and the last read of each side and mode, by "side mode keyspace". */
 let cells = new Map();
 
 const formOf = (side) => document.querySelector(`form.side-${side}`);
@@ -24,23 +24,35 @@ const placeOf = (side, mode) => ({ keyspace: keyspaceOf(mode), key: fromText(key
 const isUsable = ({ keyspace, key, node }) => keyspace && key.length > 0 && node;
 
 function cellOf(side, mode) {
-  const id = `${side} ${mode}`;
+  const id = `${side} ${mode} ${keyspaceOf(mode)}`;
   if (!cells.has(id)) cells.set(id, {});
   return cells.get(id);
+}
+
+/** Returns the nodes that start on side B: the last data centre that stores data, or else a minority. */
+function firstSideB() {
+  const sites = dataCentres(cluster).map(([, nodes]) => nodes).filter((nodes) => nodes.some((node) => !node.witness));
+  const minority = Math.max(1, Math.ceil(cluster.nodes.length / 2) - 1);
+  return sites.length > 1 ? sites.at(-1) : cluster.nodes.slice(1).slice(-minority);
 }
 
 /** Follows a partition into two sides that is in force, even if it was created with kvbus partition. */
 function adoptSides() {
   const sides = partitions()[0]?.match(/^partition: (?:[^|>]+\|)?([^|>]+)$/);
   if (sides) onSideB = new Set(sides[1].split(",").map((name) => name.trim()));
-  onSideB ??= new Set(cluster.nodes.slice(Math.floor(cluster.nodes.length / 2) + 1).map((node) => node.name));
+  onSideB ??= new Set(firstSideB().map((node) => node.name));
 }
 
 function outcome(side, mode) {
   const { written, read } = cellOf(side, mode);
   const failure = ({ error }) => html("span", { title: error.message },
     error.definite ? pill("bad", "refused") : pill("warn", "unknown"), html("small", {}, error.code.replaceAll("_", " ")));
-  const values = () => (read.values.length ? read.values.map((data) => html("code", { class: "text" }, readable(fromJson(data)))) : html("small", {}, "no value"));
+  const values = () => [
+    read.values.map((data) => html("code", { class: "text" }, readable(fromJson(data)))),
+    read.members && html("small", {}, `set of ${plural(read.members.length, "member")}`),
+    read.fields && html("small", {}, `map of ${plural(read.fields.length, "field")}`),
+    !exists(read) && html("small", {}, "no value"),
+  ];
   const stored = () => [pill("good", "stored"), written.degraded && html("small", {}, "degraded")];
   return html("dl", { class: "outcome", "data-mode": mode },
     html("dt", { class: "title" }, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), keyspaceOf(mode)),
@@ -93,13 +105,22 @@ async function read(side, mode) {
   draw();
 }
 
+/** Writes a plain value, unless it would replace a set or a map. */
+async function put(place, body) {
+  const isTyped = cluster.keyspaces.find(({ name }) => name === place.keyspace).typed;
+  if (isTyped && isCollection(await readBeforeWrite(place))) {
+    throw new ApiError({ code: "wrong_type", message: "the key has a set or a map; choose another key", definite: true });
+  }
+  return keyRequest("PUT", place, { body });
+}
+
 async function write(side, mode) {
   const [cell, place] = [cellOf(side, mode), placeOf(side, mode)];
   if (!place.keyspace) return;
-  cell.written = { isPending: true };
+  const written = (cell.written = { isPending: true });
   draw();
   const body = fromText(formOf(side).querySelector("input").value);
-  cell.written = await keyRequest("PUT", place, { body }).catch((error) => ({ error }));
+  Object.assign(written, await put(place, body).catch((error) => ({ error })), { isPending: false });
   draw();
 }
 
@@ -122,7 +143,7 @@ export function show(latest) {
   cluster = latest;
   adoptSides();
   for (const mode of MODES) {
-    const names = cluster.keyspaces.filter((each) => each.mode === mode).map(({ name }) => [name, name]);
+    const names = offeredKeyspaces(cluster).filter((each) => each.mode === mode).map(({ name }) => [name, name]);
     setOptions(byId(`demo-${mode}`), names.length ? names : [["", "none"]]);
     for (const side of SIDES) read(side, mode);
   }

@@ -46,12 +46,16 @@ const escaped = (bytes, isPlain, mark) =>
 
 export const percentEncoded = (bytes) => escaped(bytes, /\w/, "%");
 
+const codePoint = (character) => `\\u{${hex(character.codePointAt(0))}}`;
+
 /** Returns bytes as text in which invisible characters are escaped. Only values keep their line breaks and tabs. */
 export function readable(bytes, { keepLines = false } = {}) {
-  const escape = (character) =>
-    keepLines && "\n\t".includes(character) ? character : `\\u{${hex(character.codePointAt(0))}}`;
+  const escape = (character) => (keepLines && "\n\t".includes(character) ? character : codePoint(character));
   return toText(bytes)?.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]/gu, escape) ?? escaped(bytes, /[ -~]/, "\\x");
 }
 
-/** Returns the text of a key. `decoded` holds the prefix and the parts if the key belongs to a collection. */
-export const keyLabel = (key, decoded) => readable(decoded ? fromText(decoded.filter(Boolean).join(" ")) : key);
+/** Returns a key as text. Spaces at its end, and those that only look like an ordinary space, are escaped too. */
+export const keyText = (key) => readable(key).replace(/[^\S ]| (?= *$)/g, codePoint);
+
+/** Returns the label of a key. `decoded` holds the prefix and the parts if the key belongs to a collection. */
+export const keyLabel = (key, decoded) => keyText(decoded ? fromText(decoded.filter(Boolean).join(" ")) : key);

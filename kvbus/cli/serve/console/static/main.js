@@ -1,6 +1,6 @@
 // The console's entry point: it polls the cluster and shows the page that the URL names.
 
-import { request, takeToken } from "./api.js";
+import { hasToken, request, takeToken } from "./api.js";
 import * as clusterPage from "./cluster.js";
 import * as dataPage from "./data.js";
 import { byId, notice, pill, render } from "./dom.js";
@@ -41,9 +41,10 @@ async function poll() {
   } catch (error) {
     const isLocked = error.code === "unauthenticated";
     if (isLocked) cluster = null;
-    const message = isLocked
-      ? "This console needs a token. Open the complete URL that kvbus ui has printed."
-      : `The figures are out of date, because ${error.message}. If you restart it, open the new URL.`;
+    const locked = hasToken()
+      ? "This token is outdated or wrong. Each start of kvbus ui prints a URL with a new token, so open the latest one."
+      : "This console needs a token. Open the complete URL that kvbus ui has printed.";
+    const message = isLocked ? locked : `The figures are out of date, because ${error.message}. If you restart it, open the new URL.`;
     render(byId("connection"), notice("bad", message));
     render(byId("summary"), pill("bad", isLocked ? "Locked" : "Offline"));
     document.body.classList.add("stale");

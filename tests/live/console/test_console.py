@@ -5,102 +5,24 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
-import subprocess
+import signal
 import sys
-from contextlib import contextmanager
+from functools import partial
 from itertools import product
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from kvbus import Client
 from kvbus.gateway.settings import Address
-from kvbus.security.new_keys import add_client, make_cluster
+from tests.live.console.browser import await_update, delayed_reply, open_key, press, show_keys
 from tests.live.http_gateway import Http
-from tests.live.local_cluster import local_cluster
+from tests.live.local_cluster import run_kvbus
+from tests.live.polling import wait_for
 from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
-KEYSPACES = '[keyspaces.ledger]\nmode = "cp"\n[keyspaces.shop]\ntyped = true\n'
-KEYSPACES += '[keyspaces.app]\nmode = "cp"\nplacement = "tags"\n'
-KEYSPACES += '[keyspaces.example]\nmode = "cp"\nplacement = "tags"\n'
 RED = "rgb(220, 47, 62)"
-expect.set_options(timeout=30_000)
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with local_cluster(tmp_path_factory.mktemp("console") / "kv", settings=KEYSPACES) as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="module")
-def client(nodes):
-    with Client(nodes.addresses, deadline_ms=20_000) as opened:
-        yield opened
-
-
-@pytest.fixture(scope="module")
-def url(nodes):
-    with served_console(nodes) as address:
-        yield address
-
-
-@contextmanager
-def served_console(nodes, *options):
-    program = Path(sys.executable).with_name("kvbus")
-    command = [program, *options, "ui", "--listen", "127.0.0.1:0", "--dir", nodes.folder]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process.stdout.readline().strip()
-            process.terminate()
-            assert process.wait(20) == 0
-        finally:
-            process.kill()
-
-
-@pytest.fixture(scope="module")
-def tab():
-    if (chromium := shutil.which("chromium")) is None:
-        pytest.skip("chromium is not installed")
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium) as browser:
-        yield browser.new_page()
-
-
-@pytest.fixture
-def page(tab, url):
-    """Open the console. Afterwards, assert that no script failed and that it asked no other server for anything."""
-    problems = []
-    listeners = {
-        "pageerror": lambda error: problems.append(error.stack),
-        "dialog": lambda dialog: problems.append(dialog.message),
-        # Chromium also logs each response with an error status, and some tests provoke those.
-        "console": lambda line: "status of" in line.text or problems.append(line.text),
-        "request": lambda request: request.url.startswith(url.partition("#")[0]) or problems.append(request.url),
-    }
-    tab.goto("about:blank")
-    for event, listener in listeners.items():
-        tab.on(event, listener)
-    tab.goto(url)
-    expect(tab.locator("#nodes")).to_contain_text("n3")
-    yield tab
-    for event, listener in listeners.items():
-        tab.remove_listener(event, listener)
-    assert problems == []
-
-
-def press(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def open_key(page, name, keyspace="default"):
-    page.get_by_role("link", name="Data").click()
-    page.locator("#keyspace").select_option(keyspace)
-    press(page, name)
-    expect(page.locator("#key-facts")).to_contain_text("Replicas")
 
 
 def tab_to(page, selector):
@@ -127,6 +49,7 @@ def test_requests_without_the_token_are_refused(page, url, client):
         "GET /console/keys/default",
         "GET /console/key/default?key=locked",
         "PUT /console/key/default?key=locked",
+        "PATCH /console/key/default?key=locked&ttl_ms=1",
         "DELETE /console/key/default?key=locked",
         "POST /console/partition?sides=n1",
         "POST /console/heal",
@@ -142,17 +65,52 @@ def test_requests_without_the_token_are_refused(page, url, client):
     expect(page.locator("#nodes")).to_be_hidden()
 
 
-def test_data_page_offers_only_the_keyspaces_of_an_applications_credentials(tab, tmp_path):
-    make_cluster(keys := tmp_path / "keys")
-    key = add_client(keys, "billing", "write", ["ledger", "missing"])
-    with (
-        local_cluster(tmp_path, nodes=1, settings=KEYSPACES, secure=True) as cluster,
-        served_console(cluster, "--key", key) as address,
-    ):
-        tab.goto(address)
-        tab.get_by_role("link", name="Data").click()
-        expect(tab.locator("#list-status")).to_have_text("No key has this prefix.")
-        expect(tab.locator("#keyspace option")).to_have_text(["ledger (CP)"])
+def test_outdated_token_has_its_own_message_and_the_new_url_keeps_a_draft(page, url, client):
+    client.put("locked out", "stored")
+    open_key(page, "locked out")
+    page.locator("#value").fill("typed")
+    page.goto(f"{url}-old")
+    expect(page.get_by_role("alert")).to_contain_text("token")
+    assert "outdated" in page.get_by_role("alert").inner_text()
+    page.goto(url)
+    page.get_by_role("link", name="Data").click()
+    expect(page.locator("#value")).to_have_value("typed")
+
+
+def test_key_that_equals_the_prefix_comes_first_and_only_once(page, client):
+    client.put_many({f"user/{number}": "" for number in range(2000)}, keyspace="cache")
+    show_keys(page, "cache", "user/1")
+    rows = page.locator("#keys button")
+    expect(rows.last).to_have_text(re.compile(r"user/1\d+"))
+    expect(rows.filter(has_not_text="user/1")).to_have_count(0)
+    assert rows.first.inner_text() == "user/1"
+    while page.locator("#more").is_visible():
+        before = page.locator("#list-status").inner_text()
+        press(page, "Load more")
+        expect(page.locator("#list-status")).not_to_have_text(before)
+    assert (rows.count(), rows.first.inner_text()) == (1111, "user/1")
+
+
+def test_listed_key_opens_while_a_search_is_in_flight_but_not_in_another_keyspace(page, client):
+    client.put("listed", "1")
+    show_keys(page, "default")
+    expect(page.locator("#keys")).to_contain_text("listed")
+    with delayed_reply(page, "GET", "/console/keys/default", partial(press, page, "Search")):
+        press(page, "listed")
+        expect(page.locator("#value")).to_have_value("1")
+    with delayed_reply(page, "GET", "/console/keys/stock", partial(show_keys, page, "stock")):
+        assert page.locator("#keys button").count() == 0
+        show_keys(page, "default")
+    await_update(page)
+    expect(page.locator("#keys")).to_contain_text("listed")
+
+
+def test_keys_that_differ_only_in_their_spaces_look_different(page, client):
+    client.put_many(dict.fromkeys(["gap a", "gap a ", "gap a  ", "gap\N{NO-BREAK SPACE}a"], ""), keyspace="stock")
+    show_keys(page, "stock", "gap")
+    expect(page.locator("#keys button")).to_have_count(4)
+    labels = {"gap a", r"gap a\u{20}", r"gap a\u{20}\u{20}", r"gap\u{a0}a"}
+    assert set(page.locator("#keys button").all_inner_texts()) == labels
 
 
 def test_markup_in_keys_and_values_stays_text(page, client):
@@ -193,18 +151,6 @@ def test_saving_keeps_a_later_ttl_unless_the_field_was_edited(page, client, keys
     expect(page.locator("#key-facts")).to_contain_text("no expiry")
 
 
-def test_editing_a_changed_cp_key_writes_nothing_and_keeps_the_text(page, client):
-    client.put("balance", "1", keyspace="ledger")
-    open_key(page, "balance", "ledger")
-    expect(page.locator("#key-facts")).to_contain_text("leader")
-    client.put("balance", "2", keyspace="ledger")
-    page.locator("#value").fill("3")
-    press(page, "Save")
-    expect(page.locator("#key-status")).to_contain_text("the key has changed")
-    expect(page.locator("#value")).to_have_value("3")
-    assert client.get("balance", keyspace="ledger").value == b"2"
-
-
 def test_map_is_shown_as_text_and_a_new_key_does_not_replace_it(page, client):
     client.set_fields("user", {"<b>city": "Oslo"}, keyspace="shop")
     open_key(page, "user", "shop")
@@ -215,6 +161,28 @@ def test_map_is_shown_as_text_and_a_new_key_does_not_replace_it(page, client):
     press(page, "Save")
     expect(page.locator("#key-status")).to_contain_text("exists already")
     assert client.fields("user", keyspace="shop") == {b"<b>city": b"Oslo"}
+
+
+def test_buttons_of_a_large_set_stay_in_view(page, client, tmp_path):
+    client.add("crowd", *(f"member {number}" for number in range(20_000)), keyspace="shop")
+    open_key(page, "crowd", "shop")
+    expect(page.locator("#collection caption")).to_have_text("Set of 20,000 members")
+    expect(page.locator("#delete")).to_be_in_viewport(ratio=1)
+    page.screenshot(path=tmp_path / "set.png")
+
+
+def test_faults_page_shows_a_map_and_does_not_replace_it(page, client, tmp_path):
+    client.set_fields("profile", {"city": "Oslo"}, keyspace="shop")
+    page.get_by_role("link", name="Faults").click()
+    page.locator("#demo-key").fill("profile")
+    page.locator("#demo-ap").select_option("shop")
+    written, read = (page.locator('form.side-a [data-mode="ap"] dd').nth(index) for index in range(2))
+    expect(read).to_have_text(re.compile("map|no value"))
+    assert read.inner_text() == "map of 1 field"
+    press(page, "Write on A")
+    expect(written).to_have_text(re.compile("refused.*wrong type"))
+    page.screenshot(path=tmp_path / "map.png")
+    assert client.fields("profile", keyspace="shop") == {b"city": b"Oslo"}
 
 
 def write_feature_flags(client):
@@ -234,7 +202,6 @@ def write_feature_flags(client):
 
 def test_the_first_screen_shows_an_applications_keys_and_no_two_look_alike(page, client, tmp_path):
     write_feature_flags(client)
-    page.set_viewport_size({"width": 1366, "height": 768})
     open_key(page, 'audit/ ("acme-industries", "new checkout", 2)', "app")
     page.screenshot(path=tmp_path / "data.png")
     rows = page.locator("#keys button")
@@ -258,7 +225,6 @@ def test_the_first_screen_shows_all_data_of_the_feature_flags_example(page, node
     program, count = re.subn(r'(?m)^URL = ".*"$', f'URL = "{cluster_url}"', program)
     assert count == 1
     output_of(sys.executable, "-c", program)
-    page.set_viewport_size({"width": 1366, "height": 768})
     open_key(page, 'flag/ ("acme", "new checkout")', "example")
     page.screenshot(path=tmp_path / "example.png")
     rows = page.locator("#keys button")
@@ -365,7 +331,6 @@ def test_pages_fit_a_phone(page):
         page.get_by_role("link", name=name).click()
         expect(page.get_by_role("region", name=name)).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") == 400
-    page.set_viewport_size({"width": 1280, "height": 800})
 
 
 def test_partition_by_clicking_produces_siblings_that_can_be_resolved(page, client):
@@ -396,6 +361,40 @@ def test_partition_by_clicking_produces_siblings_that_can_be_resolved(page, clie
     expect(page.locator("#key-status")).to_contain_text("Saved")
     assert client.get("console/cart", r=3).values == [b"beer, crisps"]
     assert client.get("console/cart", keyspace="ledger").value == b"beer"
+
+
+def test_raft_leaders_are_counted_beside_an_isolated_node(page, nodes, tmp_path):
+    tile = page.locator(".tile", has_text="Raft leaders")
+    expect(tile).to_contain_text(re.compile(r"(\d+) of \1"))
+    groups = int(tile.locator("b").inner_text())
+    assert run_kvbus("partition", "n1,n2 | n3", "--dir", str(nodes.folder)).returncode == 0
+    try:
+        wait_for(lambda: nodes.stats("n3")["cp_groups_without_leader"] == groups, seconds=30)
+        await_update(page)
+        expect(tile).to_contain_text(f"{groups} of {groups}")
+        expect(page.locator("#ring .badge").first).to_be_visible()
+        page.screenshot(path=tmp_path / "leaders.png")
+        # Any node's report may be the latest one. The pause makes it that of n3, which knows no leader.
+        for name in ("n1", "n2"):
+            nodes.signal(name, signal.SIGSTOP)
+        for _ in range(2):
+            await_update(page)
+        assert tile.count() == 1
+    finally:
+        for name in ("n1", "n2"):
+            nodes.signal(name, signal.SIGCONT)
+        assert run_kvbus("heal", "--dir", str(nodes.folder)).returncode == 0
+    nodes.wait_until_whole()
+
+
+def test_raft_groups_without_any_leader_are_counted(page, nodes):
+    try:
+        for name in ("n2", "n3"):
+            nodes.kill(name)
+        expect(page.locator(".tile").last).to_contain_text(re.compile(r"Raft leaders0 of \d+"))
+    finally:
+        nodes.launch("n2")
+        nodes.restore()
 
 
 def test_killed_node_turns_red_within_ten_seconds(page, nodes):
