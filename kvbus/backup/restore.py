@@ -111,7 +111,7 @@ class Restore:
     ) -> dict[str, Counts]:
         # With --if-absent, applications are usually running, so avoid the large batches that would delay them.
         async with self.open_client(AsyncClient if self.if_absent else BulkClient) as client:
-            targets, size_bytes = self._verify(survey, value_bytes, extra_keys)
+            targets, size_bytes, selected = self._verify(survey, value_bytes, extra_keys)
             markers = await read_markers(client, [each.name for each in self.targets if each.name in survey.keyspaces])
             if not self._marker.is_merge:
                 await self._require_empty(client, markers)
@@ -122,8 +122,17 @@ class Restore:
                 self._report_settings(target, survey)
             if extra_keys is not None and self.confirm_deletions is not None:
                 existing = [each.name for each in targets if each.name in survey.keyspaces]
-                self.confirm_deletions({name: await extra_keys.count(client, name) for name in existing})
-            await driver.run(prepare_targets(targets, survey, self.manifest.taken_at_ms, self.clock()))
+                deletions = {name: await extra_keys.count(client, name) for name in existing}
+                self.confirm_deletions(deletions)
+                selected.update(filter(deletions.get, deletions))
+            # Without a prefix, even an empty keyspace needs revisions above those that the original has issued.
+            idle = {
+                each.name for each in targets if self.prefix and not (each.name in selected or markers.get(each.name))
+            }
+            if len(idle) == len(targets) > 0:
+                return {each.name: Counts() for each in targets}
+            changed = [each for each in targets if each.name not in idle or each.name not in survey.keyspaces]
+            await driver.run(prepare_targets(changed, survey, self.manifest.taken_at_ms, self.clock()))
             try:
                 counts = await self._write(driver, client, survey, markers, extra_keys)
             except ClientError as error:
@@ -160,12 +169,14 @@ class Restore:
 
     def _verify(
         self, survey: Survey, value_bytes: int, extra_keys: ExtraKeys | None
-    ) -> tuple[list[Target], dict[bool, int]]:
+    ) -> tuple[list[Target], dict[bool, int], set[str]]:
         """Read every object, and check that the cluster can store the selected values.
 
         Return the targets, with a higher value limit where a new keyspace needs one. Also return the disk space
         for the selected keys with and without compression, except in keyspaces where they may replace existing keys.
+        The last result names the targets for which the backup has a key with the prefix.
         """
+        selected = set[str]()
         pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
         size_bytes, is_merge = {True: 0, False: 0}, self._marker.is_merge
         with self.track_progress("verifying", "objects") as progress:
@@ -174,6 +185,8 @@ class Restore:
                 page = self.repository.read_page(stored)
                 if extra_keys is not None:
                     extra_keys.add_saved(target.name, page)
+                if any(key.startswith(self.prefix) for key in page.keys):
+                    selected.add(target.name)
                 now_ms = self.clock()
                 rows = [
                     (key, value)
@@ -199,7 +212,7 @@ class Restore:
                         f"{target.name} --conflicts siblings"
                     )
         targets = [self._with_room(target, needed_bytes[target.name], survey, value_bytes) for target in self.targets]
-        return targets, size_bytes
+        return targets, size_bytes, selected
 
     def _check_disks(
         self, survey: Survey, size_bytes: Mapping[bool, int], markers: Mapping[str, Sequence[Marker]]

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from typer.core import TyperArgument, TyperCommand, TyperGroup
 
+from kvbus.cli.option_values import check_option_values
+
 if TYPE_CHECKING:
     from typer import Typer
 
@@ -33,6 +35,11 @@ class PlainCommand(TyperCommand):
         """Return the options and arguments with plain placeholders."""
         return _with_plain_types(super().get_params(ctx))
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Check the values of the options, and parse the command line."""
+        check_option_values(self, ctx, args)
+        return super().parse_args(ctx, args)
+
 
 class PlainGroup(TyperGroup):
     """A command group whose help uses plain placeholders."""
@@ -40,6 +47,11 @@ class PlainGroup(TyperGroup):
     def get_params(self, ctx: Any) -> Any:
         """Return the group's own options with plain placeholders."""
         return _with_plain_types(super().get_params(ctx))
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Check the values of the options, and parse the command line."""
+        check_option_values(self, ctx, args)
+        return super().parse_args(ctx, args)
 
 
 def _with_plain_types(params: Any) -> Any:

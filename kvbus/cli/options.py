@@ -25,13 +25,6 @@ def _key(context: typer.Context, given: str) -> str:
     return given
 
 
-def named_keyspace(given: str | None) -> str | None:
-    """Refuse an empty name, which an unset shell variable gives."""
-    if given == "":
-        raise typer.BadParameter("is empty; name a keyspace, or omit the option")
-    return given
-
-
 OutputOption = Annotated[Output, typer.Option("--output", "-o", help="Output format.")]
 ValueOutputOption = Annotated[
     Output | None,
@@ -41,9 +34,7 @@ ValueOutputOption = Annotated[
         help="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
     ),
 ]
-KeyspaceOption = Annotated[
-    str, typer.Option("--ks", "--keyspace", help="Keyspace to use.", metavar="KEYSPACE", callback=named_keyspace)
-]
+KeyspaceOption = Annotated[str, typer.Option("--ks", "--keyspace", help="Keyspace to use.", metavar="KEYSPACE")]
 ReadQuorumOption = Annotated[
     int | None,
     typer.Option("--r", min=1, max=255, help="Number of replicas that must respond.", rich_help_panel=_QUORUM),

@@ -53,6 +53,31 @@ def say(text: str) -> None:
     typer.echo(escape_controls(text) if sys.stdout.isatty() else text)
 
 
+def print_rows(rows: Sequence[Sequence[bytes]], shown: Sequence[str] = ()) -> None:
+    """Print keys, members or fields, with a tab between the cells of a row.
+
+    A terminal gets readable text, or else ``shown``. A pipe gets the stored bytes, because a script passes them to
+    other commands, in which an escaped name would mean another one. If the script could not tell the rows or the cells
+    apart, the command fails.
+    """
+    if sys.stdout.isatty():
+        for line in shown or ("\t".join(map(readable, row)) for row in rows):
+            say(line)
+        return
+    for row in rows:
+        if any(b"\n" in cell for cell in row) or any(b"\t" in cell for cell in row[:-1]):
+            print_stderr(f"kvbus: '{readable(row[0])}' cannot be written as one line of a listing; pass -o json")
+            raise typer.Exit(EXIT_ERROR)
+    typer.echo(b"".join(b"\t".join(row) + b"\n" for row in rows), nl=False)
+
+
+def fail_if_degraded(is_degraded: bool, consequence: str) -> None:
+    """Exit with an error if a command on many keys may have missed some."""
+    if is_degraded:
+        print_stderr(f"degraded: too few replicas answered or had their data, so {consequence}")
+        raise typer.Exit(EXIT_ERROR)
+
+
 def print_stderr(text: str) -> None:
     """Print a line on standard error."""
     typer.echo(escape_controls(text), err=True)

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from cbor2 import CBORDecodeError, CBORDecoder, CBORTag, dumps
 
+from kvbus.core.transaction import MAX_KEYS
 from kvbus.errors import TooLarge
 
 __all__ = [
@@ -192,7 +193,10 @@ def _fields_or_error(body: bytes) -> dict[str, object] | Exception:
     try:
         return decode_map(body, stream)
     except CborError as error:
-        message = "the request has too many CBOR items, or members or fields that are not byte strings"
+        message = (
+            f"the request has too many keys or other CBOR items; a transaction may have {MAX_KEYS} keys, and members "
+            "and fields must be byte strings"
+        )
         return TooLarge(message) if stream.reads_left < 0 else error
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ import typer
 
 from kvbus.cli.backup.listing import LocationArgument, report_degraded, report_earlier_data
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.confirmation import confirm
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.key_parts import KeyArguments
 from kvbus.cli.options import OutputOption
@@ -81,7 +81,7 @@ def restore(
     exact: Annotated[
         bool, typer.Option("--exact", help="Replace existing keys, and delete the selected keys that the backup lacks.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="With --exact: do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm --exact, as is necessary without a terminal.")] = False,
     parts: Annotated[
         str | None,
         typer.Option(
@@ -109,6 +109,11 @@ def restore(
         raise typer.BadParameter("--overwrite and --if-absent cannot be combined; omit one of them")
     if exact and if_absent:
         raise typer.BadParameter("--exact and --if-absent cannot be combined; omit one of them")
+    if (overwrite or exact) and not ks and (named := cluster.url_keyspace()):
+        raise typer.BadParameter(
+            f"the URL's keyspace does not restrict a restore; pass --ks {named} to replace only its keys, or a URL "
+            "without a keyspace to replace those of all keyspaces"
+        )
     prefixes = KeyArguments(prefix, parts, hash_tag, is_prefix=True).possible_forms()
     if into is not None and len(ks or ()) != 1:
         raise typer.BadParameter("--into needs exactly one --ks, which names the keyspace in the backup")
@@ -177,7 +182,7 @@ async def _restore(
                     manifest, name = resumed, resumed.name
             targets = select_targets(manifest, selection.keyspaces, selection.into)
             prefix = await _stored_prefix(connection, repository, survey, targets, selection.prefixes)
-            confirm = partial(_confirm, manifest, str(connection.hello["cluster"]), survey, selection.is_confirmed)
+            ask = partial(_confirm, manifest, str(connection.hello["cluster"]), survey, selection.is_confirmed)
             operation = Restore(
                 repository=repository,
                 manifest=manifest,
@@ -189,7 +194,7 @@ async def _restore(
                 open_client=partial(open_client, connection),
                 warn=print_stderr,
                 track_progress=waiting,
-                confirm_deletions=confirm if selection.exact else None,
+                confirm_deletions=ask if selection.exact else None,
             )
             limits = cast("Mapping[str, int]", connection.hello["limits"])
             return manifest, await operation.run(driver, survey, limits["value_bytes"])
@@ -230,19 +235,18 @@ async def _stored_prefix(
 
 
 def _confirm(manifest: Manifest, target: str, survey: Survey, is_confirmed: bool, deletions: Mapping[str, int]) -> None:
-    """Print how many keys ``--exact`` will delete in the cluster ``target``, and ask on a terminal."""
+    """Print how many keys ``--exact`` will delete in the cluster ``target``, and ask for consent."""
     print_stderr(f"backup {manifest.name} of cluster {manifest.cluster}, {_summary(manifest)}")
     is_own = not manifest.node_ids or any(node_id in survey.node_ids for node_id in manifest.node_ids)
     print_stderr(f"the target is cluster {target}{'' if is_own else ', and the backup was taken from another cluster'}")
     for keyspace, count in deletions.items():
         print_stderr(f"{keyspace}: {count:,} key{'s' * (count != 1)} that the backup lacks will be deleted")
-    if is_confirmed or not (sys.stdin and sys.stdin.isatty()):
+    if is_confirmed:
         return
     # The handler of asyncio only cancels the task, so Ctrl-C would not end the question.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        if not typer.confirm("Make the selected keys equal to the backup?", default=False, err=True):
-            raise ConfigError("nothing was restored")
+        confirm("Make the selected keys equal to the backup?", "make the selected keys equal to the backup")
     finally:
         signal.signal(signal.SIGINT, handler)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from time import monotonic, sleep
 from typing import Annotated, cast
@@ -10,12 +9,13 @@ from typing import Annotated, cast
 import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.confirmation import confirm
 from kvbus.cli.connection import connected
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
 from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import Survey, survey_cluster
-from kvbus.errors import ClientError, ConfigError
+from kvbus.errors import ClientError
 from kvbus.system.shell_quoting import shell_word
 
 _POLL_SECONDS = 0.5
@@ -87,10 +87,7 @@ def _survey(cluster: ClusterOptions) -> Survey:
 def _confirm(losses: ClusterLosses) -> None:
     if losses.report.is_data_lost:
         print_stderr("if the original volumes still exist, mount them instead; accepting the loss cannot be undone")
-    if not sys.stdin.isatty():
-        raise ConfigError("nothing was changed; add --yes to accept the loss")
-    if not typer.confirm("Accept the loss?", default=False, err=True):
-        raise ConfigError("nothing was changed")
+    confirm("Accept the loss?", "accept the loss")
 
 
 def _wait_for_groups(cluster: ClusterOptions, epoch: int, partitions: Sequence[int], timeout: float) -> str:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
 
-import typer
-
 from kvbus.cli.cluster.keyspace_request import set_keyspace
 from kvbus.cli.cluster.switch import switch_keyspace
+from kvbus.cli.confirmation import confirm
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr
 from kvbus.config.keyspace_plan import Step, plan_keyspaces, setting_text
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import BUILT_IN, reported_capabilities
-from kvbus.errors import ConfigError
 from kvbus.plugins import installed_modes
 
 Show = Callable[[str], object]
@@ -57,16 +54,9 @@ def _describe(connection: ClusterConnection, step: Step, keeps_newest: bool) -> 
             yield f"  - {setting_text(key, value)}"
 
 
-def confirm() -> None:
-    """Ask whether to apply the plan that has been shown.
-
-    Raises:
-        ConfigError: There is no terminal, or the answer is no.
-    """
-    if not sys.stdin.isatty():
-        raise ConfigError("nothing was changed; add --yes to apply the plan")
-    if not typer.confirm("Apply this plan?", default=False, err=True):
-        raise ConfigError("nothing was changed")
+def confirm_plan() -> None:
+    """Ask whether to apply the plan that has been shown."""
+    confirm("Apply this plan?", "apply the plan")
 
 
 def perform(connection: ClusterConnection, steps: Sequence[Step], show: Show, *, keeps_newest: bool) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from dataclasses import asdict
 from enum import StrEnum
@@ -13,6 +12,7 @@ import typer
 
 from kvbus.cli.cluster.keyspace_request import DEADLINE_MS, set_keyspace
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
+from kvbus.cli.confirmation import require_terminal
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
 from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say, table
@@ -258,7 +258,7 @@ def apply_file(
                 show(f"the keyspaces already match {file}")
             elif not preview:
                 if not yes:
-                    apply.confirm()
+                    apply.confirm_plan()
                 apply.perform(connection, steps, show, keeps_newest=keeps_newest)
     if output is Output.JSON:
         applied = bool(steps) and not preview
@@ -289,8 +289,7 @@ def drop(
 
 
 def _confirm_drop(name: str, cluster: str) -> None:
-    if not sys.stdin.isatty():
-        raise ConfigError(f"dropping {name} permanently deletes its data; add --yes to confirm")
+    require_terminal(f"confirm that dropping {name} permanently deletes its data")
     print_stderr(f"This permanently deletes all data of keyspace {name} in cluster {cluster}.")
     if typer.prompt("Type the keyspace's name to confirm", default="", show_default=False, err=True) != name:
         raise ConfigError(f"nothing was dropped; to confirm, type {name}")

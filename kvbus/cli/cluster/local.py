@@ -171,7 +171,7 @@ def _apply_keyspaces(
             if steps:
                 apply.show_plan(connection, steps, print_stderr, keeps_newest=False)
                 if not is_confirmed:
-                    apply.confirm()
+                    apply.confirm_plan()
                 apply.perform(connection, steps, print_stderr, keeps_newest=False)
     except KvbusError as error:
         if may_apply:

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from time import monotonic
 from typing import cast
 
-import typer
-
 from kvbus.backup.driver import Driver
 from kvbus.backup.steps import Discover, Procedure
 from kvbus.cli.backup.connections import open_driver
+from kvbus.cli.confirmation import confirm
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr, waiting
 from kvbus.core.capabilities import keeps_siblings, reported_capabilities
-from kvbus.errors import BadRequest, ConfigError
+from kvbus.errors import BadRequest
 from kvbus.switch.procedure import ModeSwitch, Phase, SiblingsFound, SwitchOptions
 from kvbus.system.byte_text import readable
 
@@ -136,7 +134,7 @@ def switch_keyspace(
     if is_preview:
         return None
     if not is_confirmed:
-        _confirm(name, mode)
+        confirm("Switch it?", f"confirm the switch of {name} to mode {mode}, which changes its guarantees")
     try:
         return _run(connection, options)
     except SiblingsFound as error:
@@ -146,13 +144,6 @@ def switch_keyspace(
         if len(keys) > _SHOWN_SIBLINGS:
             print_stderr("… and more; -o json lists up to 1,000 keys")
         raise
-
-
-def _confirm(name: str, mode: str) -> None:
-    if not sys.stdin.isatty():
-        raise ConfigError(f"switching {name} to mode {mode} changes its guarantees; add --yes to confirm")
-    if not typer.confirm("Switch it?", default=False, err=True):
-        raise ConfigError("nothing was changed")
 
 
 def _run(connection: ClusterConnection, options: SwitchOptions) -> Switched:

@@ -11,7 +11,7 @@ import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.data.typed_output import collection_json, collection_lines, collection_of, collection_text
+from kvbus.cli.data.typed_output import collection_json, collection_of, collection_rows, collection_text
 from kvbus.cli.key_parts import KeyArguments, key_labels
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
@@ -39,8 +39,10 @@ from kvbus.cli.output import (
     EXIT_ERROR,
     EXIT_NOT_FOUND,
     Output,
+    fail_if_degraded,
     fits_screen,
     print_json,
+    print_rows,
     print_stderr,
     report_errors,
     say,
@@ -144,22 +146,19 @@ def _list_deletions(connection: ClusterConnection, prefix: str, output: Output) 
     keys, ks = sorted(entry.key for entry in entries), connection.keyspace
     if output is Output.JSON:
         print_json({"deleted": 0, "keys": [bytes_for_json(key) for key in keys], "degraded": entries.degraded})
-        return
-    for label in key_labels(keys):
-        say(label)
-    print_stderr(f"dry run: {len(keys)} key{'' if len(keys) == 1 else 's'} in {ks} would be deleted")
-    if entries.degraded:
-        print_stderr("degraded: too few replicas answered or had their data, so the list may be incomplete")
+    else:
+        print_rows([(key,) for key in keys], key_labels(keys))
+        print_stderr(f"dry run: {len(keys)} key{'' if len(keys) == 1 else 's'} in {ks} would be deleted")
+    fail_if_degraded(entries.degraded, "the list may be incomplete")
 
 
 def _delete_all(connection: ClusterConnection, prefix: str, options: WriteOptions, output: Output) -> None:
     count, ks = connection.client.delete_prefix(_bytes(prefix), **options), connection.keyspace
     if output is Output.JSON:
         print_json({"deleted": count, "degraded": count.degraded})
-        return
-    say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
-    if count.degraded:
-        print_stderr("degraded: too few replicas answered or had their data, so keys may remain; retry later")
+    else:
+        say(f"deleted {count} key{'' if count == 1 else 's'}" if count else f"no key in {ks} begins with {prefix}")
+    fail_if_degraded(count.degraded, "keys may remain; retry later")
 
 
 def get(
@@ -212,7 +211,7 @@ def get(
                 raise
             reply = read(any_type=True)
         resolving_put = _resolving_put(key, reply, cluster, ks)
-        if raw or (is_plain and len(reply.values) < 2):
+        if raw or is_plain:
             _write_value(connection, key, reply, resolving_put)
         elif output is Output.JSON:
             print_json(_get_map(connection, key, reply, debug))
@@ -399,7 +398,7 @@ def _write_value(connection: ClusterConnection, key: str, reply: GetReply, resol
         print_stderr(f"kvbus: {readable(_bytes(key))} has {siblings}; to resolve them, run: {resolving_put}")
         raise typer.Exit(EXIT_ERROR)
     if collection := collection_of(reply):
-        say("\n".join(collection_lines(collection)))
+        print_rows(collection_rows(collection))
     elif reply.values:
         typer.echo(reply.values[0], nl=False)
     else:

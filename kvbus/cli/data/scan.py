@@ -26,7 +26,17 @@ from kvbus.cli.options import (
     ReadQuorumOption,
     StaleOption,
 )
-from kvbus.cli.output import Output, fits_screen, no_match_message, print_json, print_stderr, report_errors, say, table
+from kvbus.cli.output import (
+    Output,
+    fail_if_degraded,
+    fits_screen,
+    no_match_message,
+    print_json,
+    print_rows,
+    print_stderr,
+    report_errors,
+    table,
+)
 from kvbus.cli.whole_values import print_blocks, value_lines
 from kvbus.client.collection.keys import is_internal
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -101,19 +111,16 @@ def scan(
             listing["collections"] = [collection_json(collection_of(each)) or None for each in results]
         listing["degraded"] = entries.degraded
         print_json(listing)
-        return
-    if prefix_bytes and not keys and not entries.degraded and start is None and end is None:
+    elif prefix_bytes and not keys and not entries.degraded and start is None and end is None:
         print_stderr(no_match_message(prefix_bytes, ks, "use --ks to select a keyspace"))
-        return
-    if values:
-        _print_values(key_labels(keys), results)
     else:
-        for label in key_labels(keys):
-            say(label)
-    more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
-    print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
-    if entries.degraded:
-        print_stderr("degraded: too few replicas answered or had their data, so the list may be incomplete")
+        if values:
+            _print_values(key_labels(keys), results)
+        else:
+            print_rows([(key,) for key in keys], key_labels(keys))
+        more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
+        print_stderr(f"{len(keys)} key{'s' if len(keys) != 1 else ''}{more}")
+    fail_if_degraded(entries.degraded, "the list may be incomplete")
 
 
 def _print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:

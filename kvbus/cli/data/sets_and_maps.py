@@ -9,7 +9,7 @@ import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
-from kvbus.cli.data.typed_output import collection_json, collection_lines
+from kvbus.cli.data.typed_output import collection_json, collection_rows
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -24,7 +24,16 @@ from kvbus.cli.options import (
     WritePrimariesOption,
     WriteQuorumOption,
 )
-from kvbus.cli.output import DEGRADED_WRITE, EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say
+from kvbus.cli.output import (
+    DEGRADED_WRITE,
+    EXIT_NOT_FOUND,
+    Output,
+    print_json,
+    print_rows,
+    print_stderr,
+    report_errors,
+    say,
+)
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json, readable
@@ -177,6 +186,6 @@ def _print_part(key: str, keyspace: str, part: str, typed: TypedValue, output: O
     elif not typed:
         print_stderr(f"kvbus: {readable(fsencode(key))} has no {part} in keyspace {keyspace}")
     else:
-        say("\n".join(collection_lines(typed)))
+        print_rows(collection_rows(typed))
     if not typed:
         raise typer.Exit(EXIT_NOT_FOUND)

@@ -65,6 +65,12 @@ def txn(
         raise typer.BadParameter(f"add a --put for {readable(unwritten[0])}", param_hint="--key-ttl-ms")
     puts = {key: (value, ttls.get(key, ttl_ms)) for key, value in values.items()}
     reads, deletes = [fsencode(key) for key in get or ()], [fsencode(key) for key in delete or ()]
+    for key in (*revisions, *ttls, *reads, *deletes):
+        if b"=" in key and any(fsencode(argument).startswith(key + b"=") for argument in put or ()):
+            raise typer.BadParameter(
+                f"its key ends at the first =, so it cannot write {readable(key)}; use kvbus cas or a client",
+                param_hint="--put",
+            )
     with report_errors(output), connected(cluster, ks) as connection:
         try:
             reply = connection.client.txn(

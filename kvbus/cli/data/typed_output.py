@@ -35,8 +35,7 @@ def collection_text(typed: TypedValue) -> str:
     return "  |  ".join(parts)
 
 
-def collection_lines(typed: TypedValue) -> list[str]:
-    """Return one line for the plain value and for each member, and a name and a value with a tab for each field."""
-    lines = [] if typed.value is None else [readable(typed.value)]
-    lines += map(readable, sorted(typed.members))
-    return lines + [f"{readable(name)}\t{readable(value)}" for name, value in sorted(typed.fields.items())]
+def collection_rows(typed: TypedValue) -> list[tuple[bytes, ...]]:
+    """Return a row for the plain value and for each member, and a name with a value for each field."""
+    plain = [] if typed.value is None else [typed.value]
+    return [*zip([*plain, *sorted(typed.members)], strict=True), *sorted(typed.fields.items())]

@@ -13,12 +13,8 @@ import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
-from kvbus.cli.options import (
-    DeadlineOption,
-    LevelOption,
-    named_keyspace,
-)
-from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, no_match_message, print_stderr, report_errors
+from kvbus.cli.options import DeadlineOption, LevelOption
+from kvbus.cli.output import EXIT_NOT_FOUND, Output, fail_if_degraded, no_match_message, print_stderr, report_errors
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported
@@ -33,12 +29,7 @@ def dump(
     ks: Annotated[
         str | None,
         typer.Option(
-            "--ks",
-            "--keyspace",
-            metavar="KEYSPACE",
-            help="Keyspace to export.",
-            show_default=DEFAULT_KEYSPACE,
-            callback=named_keyspace,
+            "--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE
         ),
     ] = None,
     all_keyspaces: Annotated[
@@ -114,9 +105,7 @@ def dump(
                 )
                 raise typer.Exit(EXIT_NOT_FOUND)
         print_stderr(f"{count:,} key{'s' * (count != 1)} of {names} written in {monotonic() - started_at:.1f} s")
-    if is_degraded:
-        print_stderr("degraded: too few replicas answered or had their data, so the dump may be incomplete")
-        raise typer.Exit(EXIT_ERROR)
+    fail_if_degraded(is_degraded, "the dump may be incomplete")
 
 
 @contextmanager

@@ -28,7 +28,6 @@ from kvbus.cli.options import (
     TtlOption,
     WritePrimariesOption,
     WriteQuorumOption,
-    named_keyspace,
 )
 from kvbus.cli.output import (
     EXIT_ERROR,
@@ -89,7 +88,6 @@ def load(
             "--keyspace",
             metavar="KEYSPACE",
             help="The only keyspace to write to. The default is the URL's, or else the one that the file names.",
-            callback=named_keyspace,
         ),
     ] = None,
     w: WriteQuorumOption = None,

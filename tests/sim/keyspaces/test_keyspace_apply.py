@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus.cli import connection
-from kvbus.cli.cluster import apply, keyspace, local, switch
+from kvbus.cli.cluster import keyspace, local, switch
 from kvbus.cli.status import survey
 from kvbus.cli.status.findings import findings
 from kvbus.config.loader import load_config
@@ -64,8 +64,8 @@ def epoch(world):
 
 
 def at_terminal(monkeypatch):
-    for module in (apply, local):
-        monkeypatch.setattr(module, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    for module in ("confirmation", "cluster.local"):
+        monkeypatch.setattr(f"kvbus.cli.{module}.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
 
 
 def test_apply_adds_changes_and_switches_and_then_has_nothing_to_do(world, file):

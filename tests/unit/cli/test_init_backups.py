@@ -98,7 +98,6 @@ def test_nothing_is_written_without_admin_credentials(tmp_path):
 @pytest.mark.parametrize(
     ("location", "message"),
     [
-        ("", "not a place for backups"),
         ("backups", "is a relative path"),
         ("s3:/backups/kv", "mistyped URL"),
         ("s3://", "names no bucket"),

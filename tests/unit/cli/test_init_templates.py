@@ -44,10 +44,10 @@ def test_replacing_a_machine_changes_only_the_targets(tmp_path):
 def test_removed_machine_is_dropped_from_the_targets(tmp_path):
     init(tmp_path, THREE)
     rmtree(tmp_path / "n3")
-    assert run("init", "--targets", "--dir", str(tmp_path)).exit_code == 0
+    assert run(tmp_path, "--targets").exit_code == 0
     assert targets(tmp_path) == ["10.0.0.1:7403", "10.0.0.2:7403"]
     (tmp_path / "monitoring" / "targets.yml").write_text("- targets: [mine]")
-    assert run("init", "--targets", "--dir", str(tmp_path)).exit_code != 0
+    assert run(tmp_path, "--targets").exit_code != 0
     assert targets(tmp_path) == ["mine"]
 
 

@@ -69,7 +69,7 @@ def test_replicas_previews_warns_and_waits(world):
 
 def test_drop_needs_yes_or_the_name_typed_in_a_terminal(world, monkeypatch):
     assert "add --yes" in kvbus("keyspace", "drop", "old", input="old\n", code=1)
-    monkeypatch.setattr(keyspace, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    monkeypatch.setattr("kvbus.cli.confirmation.sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
     assert "nothing was dropped" in kvbus("keyspace", "drop", "old", input="y\n", code=1)
     assert world.topology.state.dropped == ()
     assert "dropped keyspace old" in kvbus("keyspace", "drop", "old", input="old\n")

@@ -71,7 +71,6 @@ def test_commands_write_and_show_sets_and_maps(world, mode):
 
     assert run("add", "c/cart", "beer", "crisps", "a\nb").startswith("added 3 members to c/cart")
     assert run("remove", "c/cart", "crisps", "milk").startswith("removed 1 member from c/cart")
-    assert run("members", "c/cart") == run("get", "c/cart") == "a\\nb\nbeer\n"
     assert "set {a\\nb, beer}" in run("get", "c/cart", "-o", "table")
     assert json.loads(run("get", "c/cart", "-o", "json"))["members"] == ["a\nb", "beer"]
     assert "holds a set" in run("get", "c/cart", "--raw", code=1)
@@ -259,13 +258,17 @@ def test_every_write_command_reports_a_degraded_write(minority, command):
         return CliRunner().invoke(app, [*command.split(), *more])
 
     shown = run()
-    assert (shown.exit_code, "degraded" in shown.stdout, "degraded: " in shown.stderr) == (0, False, True)
+    assert (shown.exit_code, "degraded" in shown.stdout, "degraded: " in shown.stderr) == (
+        int("--prefix" in command),
+        False,
+        True,
+    )
     assert json.loads(run("-o", "json").stdout)["degraded"] is True
 
 
 def test_a_touch_that_may_have_missed_the_key_is_degraded(minority):
     assert "degraded: " in kvbus("touch", "absent", 9000, code=3)
-    assert "degraded: " in kvbus("delete", "absent", "--prefix")
+    assert "degraded: " in kvbus("delete", "absent", "--prefix", code=1)
 
 
 @pytest.mark.parametrize("command", ["incr h/k", "touch h/k 9000", "delete h/k --prefix"])

@@ -53,4 +53,4 @@ def test_a_dump_raises_the_revisions_of_the_keyspace_in_the_url(world, tmp_path,
 def test_the_suggested_put_names_the_default_keyspace_if_the_url_has_another(world):
     for value in ("beer", "crisps"):
         world.client().put("cart", value, ctx=b"")
-    assert "kvbus put --ks default --ctx" in kvbus("get", "cart", "--ks", "default")
+    assert "kvbus put --ks default --ctx" in kvbus("get", "cart", "--ks", "default", code=1)
