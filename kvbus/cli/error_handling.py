@@ -43,6 +43,9 @@ def open_closed_streams() -> None:
         sys.stdin = TextIOWrapper(BufferedReader(_ClosedInput()))
     if sys.stdout is None:
         sys.stdout = os.fdopen(1, "w", encoding="utf-8", closefd=False)
+    elif isinstance(getattr(sys.stdout, "buffer", None), RawIOBase):
+        # With PYTHONUNBUFFERED, a write that a full disk cuts short would raise no error.
+        sys.stdout = os.fdopen(1, "w", 1, sys.stdout.encoding, sys.stdout.errors, closefd=False)
     if sys.stderr is None:
         sys.stderr = os.fdopen(2, "w", encoding="utf-8", closefd=False)
     output = cast("TextIO | TextIOWrapper[BinaryIO]", sys.stdout)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from copy import copy
 from typing import Any
 
-_MAY_BE_EMPTY = ("--ctx", "--start", "--collection", "--key", "--value")
-"""An empty value of these options names something: a context, a bound, a prefix, a column or no credentials."""
+_MAY_BE_EMPTY = ("--ctx", "--start", "--collection", "--key", "--value", "--remove")
+"""An empty value of these options names something: a context, a bound, a prefix, a column or a field."""
 
 
 def check_option_values(command: Any, context: Any, words: list[str]) -> None:

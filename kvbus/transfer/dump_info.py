@@ -19,6 +19,7 @@ from kvbus.transfer.records import DumpInfo, Record, Settings
 
 Keyspaces = Mapping[str, Mapping[str, object]]
 """The keyspaces in a reply to ``hello``."""
+_NO_INFO = DumpInfo()
 
 
 def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Iterator[list[Record]]:
@@ -40,32 +41,45 @@ def with_dump_info(pages: Iterable[list[Record]], keyspaces: Keyspaces) -> Itera
         yield previous
 
 
-def with_dumped_keyspaces(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Assign each record that names no keyspace to the keyspace that the last dump before it names.
+def with_dumped_keyspaces(entries: Iterable[Entry], *, is_partial: bool) -> Iterator[Entry]:
+    """Assign each record that names no keyspace to the keyspace that the first record of its dump names.
+
+    Without that first record, the others look like those of a plain file, which belong in the default keyspace.
 
     Raises:
-        ConfigError: A dump begins among other records, which may belong to it.
+        ConfigError: The file has records that may belong to a dump whose first record does not precede them.
     """
-    # The counts start again after each complete dump.
-    keyspace, read, expected = DEFAULT_KEYSPACE, 0, 0
+    keyspace: str | None = None
+    # Records outside a dump are plain only before the first dump, and only if no line is meant to be missing.
+    is_plain, has_plain_records, is_first = not is_partial, False, True
     for line, record in entries:
         if isinstance(record, ValueError):
-            read += read > 0
+            if is_first:
+                raise ConfigError(f"line {line}: {record}; correct it, or name the keyspace with --ks to skip it")
         elif record.keyspace is None:
-            if record.info is not None:
-                dumped = next(iter(record.info.keyspaces or ()), keyspace)
-                if read and dumped != keyspace:
-                    raise ConfigError(
-                        f"line {line} begins a dump of {dumped!r}, but the records before it are not a complete dump; "
-                        "load each dump on its own, and name its keyspace with --ks"
-                    )
-                keyspace, expected = dumped, expected + (record.info.records or 0)
-            read += 1
-            if keyspace != DEFAULT_KEYSPACE:
+            info = record.info or _NO_INFO
+            if info.keyspaces:
+                dumped = next(iter(info.keyspaces))
+                if dumped != (keyspace or (DEFAULT_KEYSPACE if has_plain_records else dumped)):
+                    raise _uncertain_keyspace(line)
+                keyspace, is_plain, has_plain_records = dumped, False, False
+            elif keyspace is None:
+                if not is_plain or info.records is not None:
+                    raise _uncertain_keyspace(line)
+                has_plain_records = True
+            if keyspace not in (None, DEFAULT_KEYSPACE):
                 record = record._replace(keyspace=keyspace)
+            if info.records is not None:
+                keyspace = None
+        is_first = False
         yield line, record
-        if read == expected:
-            read = expected = 0
+
+
+def _uncertain_keyspace(line: int) -> ConfigError:
+    return ConfigError(
+        f"the keyspace of line {line} or of earlier lines is uncertain, because they are not part of a complete dump; "
+        "earlier records may have been stored; load each dump on its own, and name its keyspace with --ks"
+    )
 
 
 def _settings(reported: Mapping[str, object]) -> Settings:

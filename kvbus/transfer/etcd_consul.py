@@ -44,7 +44,8 @@ def exporter_of(decoded: object) -> Exporter | None:
     fields = _by_plain_names(decoded)
     if _is_etcd_reply(fields) or ("modrevision" in fields and fields.keys() <= _ETCD_ENTRY):
         return "etcd"
-    return "Consul" if {"key", "flags", "value"} <= fields.keys() <= _CONSUL_ENTRY else None
+    has_flags = str(fields.get("flags")).isdecimal()
+    return "Consul" if has_flags and {"key", "value"} <= fields.keys() <= _CONSUL_ENTRY else None
 
 
 def exported(decoded: Mapping[str, object], exporter: Exporter, note: Note) -> Iterable[Record | BadRecord]:

@@ -259,7 +259,7 @@ def _table(lines: Iterator[Line], columns: Columns, note: Note) -> Iterator[Entr
         raise ConfigError(f"no column is called {columns.key!r}; line {titles[0][0]} is: {titles[0][1].strip()[:100]}")
     raise ConfigError(
         f"line {titles[0][0]} is neither JSON nor a CSV header; write {_EXAMPLE} on each line, "
-        "or use CSV with the header key,value; --key and --value select other columns"
+        "or use CSV with the header key,value and no unclosed quote above it; --key and --value select other columns"
     )
 
 

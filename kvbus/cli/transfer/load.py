@@ -229,7 +229,7 @@ def load(
                 columns = Columns(key, value, skip_others)
                 parsed = entries(bounded_lines(text), columns, _note, empty_values=empty_values)
                 if only is None:
-                    parsed = with_dumped_keyspaces(parsed)
+                    parsed = with_dumped_keyspaces(parsed, is_partial=partial)
                 if key_formats is not None:
                     parsed = _in_collection(parsed, keyspace, key_formats, strings, tally)
                 size = os.fstat(source.fileno()).st_size if sys.stderr.isatty() and source.seekable() else None
@@ -315,10 +315,12 @@ def _in_collection(
             continue
         if is_dump is None:
             is_dump = record.info is not None
+            if is_dump and strings is not None:
+                raise ConfigError("a dump holds the stored values, which need no decoding; omit --strings")
         try:
             key = key_formats(record.keyspace or keyspace).encode(record.key.decode())
             # A dump holds the stored bytes, so its values are already encoded.
-            if strings is not None or not is_dump:
+            if not is_dump:
                 record = record._replace(versions=tuple(_as_json(each, strings, tally) for each in record.versions))
             yield line, record._replace(key=key)
         except UnicodeDecodeError:

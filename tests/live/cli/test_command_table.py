@@ -150,8 +150,8 @@ def test_an_empty_or_repeated_option_is_refused(shop, row):
     assert options
     for option in options:
         name = option.opts[0]
-        # The empty value of these options is a context, a bound, a prefix or a column.
-        if name not in ("--ctx", "--start", "--collection", "--key", "--value"):
+        # The empty value of these options is a context, a bound, a prefix, a column or a field.
+        if name not in ("--ctx", "--start", "--collection", "--key", "--value", "--remove"):
             done = shop.run([*words, name, ""])
             assert (done.exit_code, name in done.output, "is empty" in done.output) == (2, True, True), done.output
         if not option.multiple:

@@ -36,3 +36,8 @@ def test_a_closed_standard_input_is_not_taken_for_an_empty_value(cluster: LocalC
 def test_closed_standard_output_is_not_an_error(cluster: LocalCluster) -> None:
     assert said(cluster, f"{KVBUS} cluster status | true") == (0, "")
     assert said(cluster, f"{KVBUS} status >&-") == (0, "")
+
+
+def test_output_that_is_written_only_in_part_is_reported(cluster: LocalCluster, tmp_path) -> None:
+    command = f"{KVBUS} put long {'x' * 9000} >/dev/null; ulimit -f 4; {KVBUS} get long >{tmp_path}/value"
+    assert said(cluster, command, unbuffered="1") == (1, "kvbus: the output cannot be written: File too large\n")

@@ -52,24 +52,37 @@ def test_each_dump_goes_to_the_keyspace_that_it_names(world, load, dumps):
     assert [json.loads(world.client(keyspace=name).get("b").value) for name in NAMES] == [*NAMES]
 
 
-def test_dump_that_begins_among_other_records_needs_a_keyspace(world, load, dumps):
-    for lines in (dumps["shop"][::-1], dumps["bank"][:1] + dumps["shop"]):
-        assert "begins a dump of 'shop'" in load("".join(lines), code=1)
+def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, dumps):
+    shop, bank, plain = dumps["shop"], dumps["bank"], ['{"key": "x", "value": "1"}\n']
+    for lines in (shop[::-1], shop[1:], bank[:1] + shop, bank + plain, bank + shop[1:], ["x" + shop[0], *shop[1:2]]):
+        for options in ((), ("--partial",)):
+            assert "--ks" in load("".join(lines), *options, code=1)
+    assert "--ks" in load(shop[1], "--partial", code=1)
     assert counts(world) == [0, 0, 0]
-    load("".join(dumps["shop"][::-1]), "--ks", "bank")
+    load("".join(shop[::-1]), "--ks", "bank")
     assert counts(world) == [0, 0, 3]
 
 
 @pytest.mark.parametrize("lost", [0, 1, 2])
 def test_dump_that_lacks_any_line_needs_partial(load, dumps, lost):
     del dumps["shop"][lost]
-    assert "the dump is incomplete" in load("".join(dumps["shop"]), "--last-wins", code=1)
-    load("".join(dumps["shop"]), "--partial")
+    assert "the dump is incomplete" in load("".join(dumps["shop"]), "--ks", "shop", "--last-wins", code=1)
+    load("".join(dumps["shop"]), "--ks", "shop", "--partial")
+
+
+def test_strings_of_a_dump_are_never_encoded_again(world, load, dumps):
+    assert "omit --strings" in load("".join(dumps["shop"]), "--collection", "c/", "--strings", "text", code=1)
+    assert counts(world) == [0, 0, 0]
+
+
+def test_a_field_that_only_shares_the_name_of_consuls_flags_decides_no_encoding(world, load):
+    load(json.dumps([{"key": "a", "value": "test"}, {"key": "b", "value": {}, "flags": ["beta"]}]), code=1)
+    assert world.client().get("a").value == b"test"
 
 
 def test_repeated_key_needs_last_wins(world, load):
     table = "key,value\na,1\nb,2\na,3\n"
-    (problem,) = json.loads(load(table, "--partial", "-o", "json", code=1))["problems"]
+    (problem,) = json.loads(load(table, "--partial", "--ks", "default", "-o", "json", code=1))["problems"]
     assert "earlier value: 1; the first is a in line 4" in problem
     assert load(table, "--last-wins").startswith("3 records loaded")
     assert world.client().get("a").value == b"3"
