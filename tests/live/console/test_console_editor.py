@@ -313,3 +313,76 @@ def test_dropping_the_keyspace_closes_the_editor_and_keeps_the_draft(page, clien
     expect(page.locator("#waiting")).to_contain_text("The keyspace doomed has been dropped.")
     expect(page.locator("#waiting pre")).to_have_text("<b>typed")
     page.screenshot(path=tmp_path / "dropped.png")
+
+
+def test_key_that_has_gone_is_created_again_with_the_value_that_was_shown(page, client):
+    client.put("gone", "last copy", keyspace="ledger")
+    open_key(page, "gone", "ledger")
+    page.locator("#ttl").fill("600")
+    client.delete("gone", keyspace="ledger")
+    assert "press Reload first" in save(page)
+    press(page, "Reload")
+    expect(page.locator("#key-status")).to_contain_text("does not exist")
+    assert save(page) == "Saved."
+    assert client.get("gone", keyspace="ledger").value == b"last copy"
+
+
+def test_double_click_discards_only_one_draft(page, client):
+    client.put_many(dict.fromkeys(["draft1", "draft2", "draft3"], "stored"))
+    for key in ("draft1", "draft2", "draft3"):
+        open_key(page, key)
+        expect(page.locator("#value")).to_have_value("stored")
+        page.locator("#value").fill("typed")
+    page.get_by_role("button", name="Discard draft1").dblclick()
+    expect(page.locator("#waiting li")).to_have_count(1, timeout=2000)
+
+
+def test_second_save_does_not_resolve_the_siblings_of_the_first(page, client):
+    client.put("twice", "stored")
+    open_key(page, "twice")
+    page.locator("#value").fill("mine")
+    client.put("twice", "theirs")
+    assert "siblings" in save(page)
+    page.locator("#save").click()
+    expect(page.locator("#key-status")).to_contain_text("choose a sibling")
+    assert sorted(client.get("twice").values) == [b"mine", b"theirs"]
+
+
+def test_refusal_is_scrolled_into_view(page, client):
+    page.set_viewport_size({"width": 1366, "height": 450})
+    client.put("tall", "line\n" * 30, keyspace="ledger")
+    open_key(page, "tall", "ledger")
+    client.put("tall", "newer", keyspace="ledger")
+    assert "the key has changed" in save(page)
+    expect(page.locator("#key-status")).to_be_in_viewport(timeout=2000)
+
+
+def test_typed_value_is_not_dropped_in_favour_of_a_touch(page, client):
+    client.put("retyped", "old", keyspace="cache")
+    open_key(page, "retyped", "cache")
+    client.put("retyped", "new", keyspace="cache")
+    for field, text in (("#value", "typo"), ("#value", "old"), ("#ttl", "600")):
+        page.locator(field).fill(text)
+    assert "the key has changed" in save(page)
+
+
+def test_new_key_can_be_started_while_another_is_being_saved(page, client):
+    show_keys(page, "default")
+    press(page, "New key")
+    page.locator("#name").fill("new1")
+    page.locator("#value").fill("one")
+    with delayed_save(page):
+        press(page, "New key")
+        page.locator("#name").fill("new2", timeout=2000)
+        page.locator("#value").fill("two")
+    assert save(page) == "Saved."
+    assert [client.get(key).value for key in ("new1", "new2")] == [b"one", b"two"]
+
+
+def test_deletion_that_leaves_the_key_keeps_the_draft(page, client):
+    client.put("survivor", "stored")
+    open_key(page, "survivor")
+    page.locator("#value").fill("typed")
+    client.put("survivor", "theirs")
+    assert "still exists" in delete(page)
+    assert page.locator("#value").input_value() == "typed"

@@ -50,7 +50,7 @@ export function setOptions(select, options) {
 export function onClick(parent, attribute, action) {
   parent.addEventListener("click", (event) => {
     const target = event.target.closest(`[${attribute}]`);
-    if (target) action(target);
+    if (target) action(target, event);
   });
 }
 

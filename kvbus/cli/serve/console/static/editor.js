@@ -168,7 +168,7 @@ export function openKey(keyspace, key) {
 }
 
 export function newKey(keyspace, prefix) {
-  const edit = editOf(keyspace, null);
+  const edit = [current, ...waiting].find((each) => each && isEditOf(each, keyspace, null) && !each.isWriting) ?? new KeyEdit(keyspace, null, draw);
   if (!isUnsaved(edit)) edit.form.name = prefix;
   select(edit);
   byId("name").focus();
@@ -201,7 +201,9 @@ function mayDelete() {
 }
 
 async function afterWrite(edit, write) {
-  if (!(await write)) return;
+  const isWritten = await write;
+  if (edit === current && edit.outcome && edit.outcome[0] !== "good") byId("key-status").scrollIntoView({ block: "nearest" });
+  if (!isWritten) return;
   editorEvents.dispatchEvent(new Event("write"));
   const focused = document.activeElement;
   if (edit === current && (focused === document.body || !focused.checkVisibility())) title.focus();
@@ -232,7 +234,8 @@ onClick(byId("waiting"), "data-open", ({ dataset }) => {
   select(waiting[dataset.open]);
   title.focus();
 });
-onClick(byId("waiting"), "data-discard", ({ dataset }) => waiting[dataset.discard].discard());
+// The second click of a double click would hit the row that has moved up.
+onClick(byId("waiting"), "data-discard", ({ dataset }, { detail }) => detail < 2 && waiting[dataset.discard].discard());
 addEventListener("beforeunload", (event) => {
   if ([current, ...waiting].some((edit) => edit && isUnsaved(edit))) event.preventDefault();
 });

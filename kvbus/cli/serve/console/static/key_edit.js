@@ -118,6 +118,8 @@ export class KeyEdit {
     if (read !== this.#lastRead) return;
     this.readError = found instanceof Error ? found : null;
     if (!this.readError) {
+      // If the key has gone, the form has the last copy of the value that the draft belongs to.
+      if (this.hasDraft && this.form.source && !exists(found) && !this.#changes.has("value")) this.#changes.set("value", Symbol());
       [this.found, this.#foundAt] = [found, Date.now()];
       this.#fill(0);
     }
@@ -138,6 +140,7 @@ export class KeyEdit {
       return written;
     };
     return this.#write("save", node, async () => {
+      if (shown?.values.length > 1 && !this.#changes.has("value")) throw new Error("choose a sibling or type the merged value first");
       const body = this.bytes();
       // A touch cannot remove a TTL.
       if (hasNewTtl && typedMs !== null && this.#isStored(body)) return (place) => this.#touch(place, shown, typedMs);
@@ -157,7 +160,7 @@ export class KeyEdit {
 
   async #touch(place, shown, ttl_ms) {
     // Without an ETag, the TTL belongs to the key. A counter that keeps changing could otherwise never get one.
-    await this.#readUnchanged(place, shown, ({ etag }) => etag === null);
+    await this.#readUnchanged(place, shown, ({ etag }) => etag === null && !this.hasTypedValue);
     const written = await keyRequest("PATCH", place, { ttl_ms, rev: shown.rev });
     if (!written.touched) throw new Error(CHANGED);
     return written;
@@ -193,7 +196,12 @@ export class KeyEdit {
       const written = await send(place);
       this.key = place.key;
       for (const [field, token] of sent) if (this.#changes.get(field) === token) this.#changes.delete(field);
+      const draft = { ...this.form };
       await this.load(node);
+      if (kind === "delete" && exists(this.found) && !this.hasDraft) {
+        [this.form, this.#changes] = [draft, sent];
+        this.#fill(0);
+      }
       this.outcome = this.#success(kind, written);
       return true;
     } catch (error) {
@@ -210,6 +218,7 @@ export class KeyEdit {
     if (kind === "delete" && !this.readError && exists(this.found)) {
       return ["warn", "The key still exists, because a newer write has survived the deletion."];
     }
+    if (!this.readError && this.found.values.length > 1) return ["warn", "Saved beside another client's write, so the key has siblings."];
     const later = this.hasDraft ? " Your later changes are not saved yet." : "";
     return [degraded || later ? "warn" : "good", `${done}${degraded ? " on fewer replicas than the keyspace asks for" : ""}.${later}`];
   }
