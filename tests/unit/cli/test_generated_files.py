@@ -27,7 +27,10 @@ def unsynced(monkeypatch, tmp_path):
         return not stat.S_ISREG(status.st_mode) or (status.st_ino, status.st_mtime_ns) in contents
 
     def checked_replace(source, target):
-        assert has_durable_contents(os.lstat(source)), f"{source} is renamed before its fsync"
+        # An import renames its bytecode too.
+        assert "__pycache__" in str(source) or has_durable_contents(os.lstat(source)), (
+            f"{source} is renamed before its fsync"
+        )
         replace(source, target)
 
     def is_durable(path):

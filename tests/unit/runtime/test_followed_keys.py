@@ -91,13 +91,13 @@ def test_statistics_describe_the_rules_in_force(node, tmp_path, old, new, effect
 
 
 def test_read_that_fails_for_a_passing_reason_is_repeated(node, tmp_path, monkeypatch):
-    def fail(path):
+    def fail(path, mode):
         raise OSError(24, "Too many open files")
 
     first = stats_at(node, 100)
     add_client(tmp_path, "other", "read", ())
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_bytes", fail)
+        patch.setattr(Path, "open", fail)
         assert stats_at(node, 110)["unreadable"]
     stats = stats_at(node, 120)
     assert (stats["unreadable"], stats["digest"] == first["digest"]) == (0, False)
