@@ -61,11 +61,11 @@ def with_dumped_keyspaces(entries: Iterable[Entry], *, is_partial: bool) -> Iter
             if info.keyspaces:
                 dumped = next(iter(info.keyspaces))
                 if dumped != (keyspace or (DEFAULT_KEYSPACE if has_plain_records else dumped)):
-                    raise _uncertain_keyspace(line)
+                    raise _uncertain_keyspace(line, has_plain_records)
                 keyspace, is_plain, has_plain_records = dumped, False, False
             elif keyspace is None:
                 if not is_plain or info.records is not None:
-                    raise _uncertain_keyspace(line)
+                    raise _uncertain_keyspace(line, has_plain_records)
                 has_plain_records = True
             if keyspace not in (None, DEFAULT_KEYSPACE):
                 record = record._replace(keyspace=keyspace)
@@ -75,10 +75,11 @@ def with_dumped_keyspaces(entries: Iterable[Entry], *, is_partial: bool) -> Iter
         yield line, record
 
 
-def _uncertain_keyspace(line: int) -> ConfigError:
+def _uncertain_keyspace(line: int, has_plain_records: bool) -> ConfigError:
+    place = f" in the keyspace {DEFAULT_KEYSPACE}" if has_plain_records else ""
     return ConfigError(
         f"the keyspace of line {line} or of earlier lines is uncertain, because they are not part of a complete dump; "
-        "earlier records may have been stored; load each dump on its own, and name its keyspace with --ks"
+        f"earlier records may have been stored{place}; load each dump on its own, and name its keyspace with --ks"
     )
 
 

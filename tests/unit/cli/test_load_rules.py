@@ -58,6 +58,7 @@ def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, dumps):
         for options in ((), ("--partial",)):
             assert "--ks" in load("".join(lines), *options, code=1)
     assert "--ks" in load(shop[1], "--partial", code=1)
+    assert "stored in the keyspace default" in load("".join(shop[1:]), code=1)
     assert counts(world) == [0, 0, 0]
     load("".join(shop[::-1]), "--ks", "bank")
     assert counts(world) == [0, 0, 3]
