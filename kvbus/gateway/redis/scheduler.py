@@ -15,13 +15,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, takewhile
+from typing import cast
 
 from kvbus.client.api.failover import SHORTEST_ATTEMPT_SECONDS
+from kvbus.client.replies import GetReply
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.transaction import MAX_BYTES, MAX_KEYS
 from kvbus.errors import ClientError, TooLarge
 from kvbus.gateway.redis.execution import execute
-from kvbus.gateway.redis.job import GET, OTHER, SET, Job, Queue, Transaction, is_mixed
+from kvbus.gateway.redis.job import GET, OTHER, SET, Job, Queue, Transaction, is_mixed, keys_of
 from kvbus.gateway.redis.replies import OK, RedisError, Reply
 from kvbus.gateway.redis.requests.retries import error_reply
 from kvbus.gateway.redis.requests.store import Store
@@ -97,11 +99,13 @@ class Scheduler:
                 self._finish([job], _TOO_LATE)
                 continue
             group, tag = _group(job, keyspace) if job.followers else ([job], None)
-            if _are_plain(group, keyspace) and (tag is None or job.kind == SET):
+            if not _are_plain(group, keyspace):
+                self._start(self._execute, keyspace, [group])
+            elif tag is None or job.kind == SET:
                 batch = job.kind, tag, group[-1].ttl_ms, job.deadline // _DEADLINE_SPREAD_SECONDS
                 batches.setdefault(batch, []).append(group)
             else:
-                self._start(self._execute, keyspace, [group])
+                self._start(self._get_together, keyspace, [group])
         for (kind, tag, _, _), groups in batches.items():
             if tag is None:
                 self._start(self._get if kind == GET else self._set, keyspace, groups)
@@ -165,6 +169,20 @@ class Scheduler:
         replies = await self.store.get(keyspace, [group[0].keys[0] for group in groups], _deadline(groups))
         for group, reply in zip(groups, replies, strict=True):
             self._finish(group, error_reply(reply, is_write=False) if isinstance(reply, ClientError) else reply.value)
+
+    async def _get_together(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
+        """Read the keys of ``GET`` commands twice. If no revision has changed, they all had their values in between."""
+        (group,) = groups
+        keys, deadline = keys_of(group), group[0].deadline
+        revisions = [*map(_revision, await self.store.get(keyspace, keys, deadline))]
+        replies = [] if None in revisions else await self.store.get(keyspace, keys, deadline)
+        if revisions != [*map(_revision, replies)]:
+            await self._execute(keyspace, groups)
+            return
+        by_key = dict(zip(keys, cast("list[GetReply]", replies), strict=True))
+        for job in group:
+            job.finish(by_key[job.keys[0]].value)
+        self._release(group)
 
     async def _set(self, keyspace: KeyspaceInfo, groups: list[Group]) -> None:
         """Write the last value of each group on one key. Nobody could have read the earlier values in between."""
@@ -257,6 +275,10 @@ def _group(first: Job, keyspace: KeyspaceInfo) -> tuple[Group, bytes | None]:
     if tag is None and len(group) < _LONG_QUEUE:
         return list(takewhile(lambda job: job.kind == first.kind, group)), None
     return group, tag
+
+
+def _revision(reply: GetReply | ClientError) -> int | None:
+    return None if isinstance(reply, ClientError) else reply.rev
 
 
 def _is_outage(reply: Reply) -> bool:

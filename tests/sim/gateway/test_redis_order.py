@@ -52,7 +52,8 @@ def test_a_slow_write_delays_only_its_connection_on_its_tag(gateway, keyspace, c
 
 
 @pytest.mark.parametrize("read", ["GET", "STRLEN"])
-def test_a_later_read_does_not_see_an_earlier_state(gateway, cluster, read):
+@pytest.mark.parametrize("is_second", [False, True])
+def test_a_later_read_does_not_see_an_earlier_state(gateway, cluster, read, is_second):
     send, python = gateway.client.get_many, cluster.client(keyspace="one")
 
     async def read_in_reverse(keys, **options):
@@ -62,7 +63,11 @@ def test_a_later_read_does_not_see_an_earlier_state(gateway, cluster, read):
         python.put("ready", "1")
         return await send(keys[:1], **options) + later
 
-    gateway.client.get_many = read_in_reverse
+    async def read_plainly(keys, **options):
+        gateway.client.get_many = read_in_reverse
+        return await send(keys, **options)
+
+    gateway.client.get_many = read_plainly if is_second else read_in_reverse
     assert gateway.connect().pipeline(f"{read} ready", f"{read} data") == [b"1" if read == "GET" else 1] * 2
 
 
