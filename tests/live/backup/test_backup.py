@@ -139,7 +139,7 @@ def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keys
 @pytest.mark.parametrize("hash_tag", [False, True])
 def test_exact_restore_with_parts_undoes_the_changes_of_one_tenant(single, tmp_path, hash_tag):
     prefix, saved = f"order-{hash_tag}/", {(tenant, number): "good" for tenant in (42, 43) for number in range(3)}
-    restore = "restore", tmp_path, "--prefix", prefix, "--exact", "-o", "json", "--parts"
+    restore = "restore", tmp_path, "--prefix", prefix, "--exact", "--yes", "-o", "json", "--parts"
     with Client(single.addresses, keyspace="bank") as client:
         orders = client.collection(prefix, hash_tag=hash_tag)
         orders.put_many(saved)

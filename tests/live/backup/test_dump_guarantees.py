@@ -27,9 +27,9 @@ def test_truncated_dump_is_reported(kvbus, client, tmp_path, name):
     assert (done.returncode, "the dump is incomplete" in done.stderr) == (1, True)
     assert kvbus("load", file, "--partial").returncode == 0
     file.write_bytes(b"".join([lines[0], *reversed(lines[1:5] + lines[6:])]))
-    done = kvbus("load", file)
+    done = kvbus("load", file, "--ks", "default")
     assert (done.returncode, "it had 1,500 records and the file has only 1,499" in done.stderr) == (1, True)
-    assert kvbus("load", file, "--partial").returncode == 0
+    assert kvbus("load", file, "--partial", "--ks", "default").returncode == 0
 
 
 @pytest.mark.parametrize("name", ["dump.jsonl", "dump.csv"])
@@ -99,7 +99,7 @@ def test_restart_revisions_leaves_the_keyspace_settings_alone(kvbus, client, tmp
 @pytest.mark.parametrize("field", ['"dumped_at_ms": 1.5', '"dump_info": 3', '"dump_info": {"keyspaces": {"a": []}}'])
 def test_malformed_dump_field_is_a_bad_line(kvbus, tmp_path, field):
     (file := tmp_path / "dump.jsonl").write_text(f'{{"key": "bad", "value": "v", {field}}}\n' * 2)
-    done = kvbus("load", file)
+    done = kvbus("load", file, "--ks", "default")
     assert (done.returncode, done.stderr.count("remove the field")) == (1, 2)
 
 
