@@ -57,12 +57,8 @@ def test_raw_or_piped_get_prints_only_the_value(cluster: LocalCluster, asked: li
     assert raw("raw-empty") == (0, b"", "")
     assert raw("raw-absent") == (3, b"", "kvbus: raw-absent has no value in keyspace default\n")
     code, written, said = raw("raw-twins")
-    if asked:
-        assert (code, written) == (1, b"")
-        assert re.fullmatch(r"kvbus: raw-twins has 2 siblings, .*: kvbus put .*--ctx \w+ raw-twins VALUE\n", said)
-    else:
-        assert code == 0
-        assert len(re.findall(rb"^raw-twins +[12] +[ab]", written, re.MULTILINE)) == 2
+    assert (code, written) == (1, b"")
+    assert re.fullmatch(r"kvbus: raw-twins has 2 siblings, .*: kvbus put .*--ctx \w+ raw-twins VALUE\n", said)
     assert raw("raw", "--receipt")[0] == (2 if asked else 0)
 
 
