@@ -34,7 +34,7 @@ class Digest:
 
 
 class Gossip:
-    """One node's gossip state. ``rng`` chooses the receivers, and ``encode`` serializes a digest for a named one."""
+    """One node's gossip state. ``rng`` chooses the receivers."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Gossip:
         me: NodeIndex,
         incarnation: int,
         rng: Random,
-        encode: Callable[[Digest, str], bytes],
+        encode: Callable[[Digest], bytes],
         decode: Callable[[bytes], Digest],
         rollbacks: RollbackDetector | None = None,
     ) -> None:
@@ -87,7 +87,8 @@ class Gossip:
         report = None if position is None else (position.start_id, position.lsn)
         digest = Digest(self._me, [detector.heartbeat(member) for member in members], suspected, report)
         names = [topology.members[receiver].name for receiver in receivers]
-        return [(name.encode(), self._encode(digest, name)) for name in names]
+        frame = self._encode(digest)
+        return [(name.encode(), frame) for name in names]
 
     def record_link_up(self, member: NodeIndex) -> None:
         """Record that a link to ``member`` has come up, or that the member has just joined."""

@@ -161,9 +161,7 @@ def rounds_until_all_know(nodes: int, seed: int) -> float:
     members = [Member(name=f"n{i}", client="", peer="", gossip="") for i in range(nodes)]
     topology = Topology.first(members=members, partitions=1, replicas=1)
     machines = [
-        Gossip(
-            me=NodeIndex(i), incarnation=1, rng=Random(f"{seed} {i}"), encode=lambda digest, _: digest, decode=as_it_is
-        )
+        Gossip(me=NodeIndex(i), incarnation=1, rng=Random(f"{seed} {i}"), encode=as_it_is, decode=as_it_is)
         for i in range(nodes)
     ]
     crashed: dict[int, None] = {}
