@@ -9,6 +9,7 @@ from typing import Any
 from kvbus.core.flow_control.storage_budget import StorageBudget
 from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.features import REQUIRED
 from kvbus.core.types import NodeIndex
 from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.ports.mode import Limits
@@ -56,6 +57,7 @@ def open_transport(
         incarnation=1,
         epoch=1,
         agreement="same",
+        features=REQUIRED,
     )
     listen = listen or Addresses(client=member.client, peer=member.peer, gossip=member.gossip)
     handshake = Handshake(hello, topology.index, {}, joined=True)

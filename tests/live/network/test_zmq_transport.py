@@ -17,6 +17,7 @@ import zmq
 
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Tick
+from kvbus.core.topology.features import REQUIRED
 from kvbus.core.types import NodeIndex
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
@@ -174,7 +175,14 @@ def test_node_reports_peers_that_never_connect_to_it() -> None:
 def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_up: bool) -> None:
     topology = loopback_topology(("n1", "n2"))
     other = Hello(
-        version=PEER_PROTOCOL_VERSION, cluster=cluster, name="n2", node_id="2", incarnation=1, epoch=1, agreement="same"
+        version=PEER_PROTOCOL_VERSION,
+        cluster=cluster,
+        name="n2",
+        node_id="2",
+        incarnation=1,
+        epoch=1,
+        agreement="same",
+        features=REQUIRED,
     )
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router = context.socket(zmq.ROUTER)
