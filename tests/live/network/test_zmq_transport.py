@@ -183,13 +183,6 @@ def test_link_is_used_only_if_the_peer_is_in_the_same_cluster(cluster: str, is_u
         epoch=1,
         agreement="same",
         features=REQUIRED,
-        cluster=cluster,
-        name="n2",
-        node_id="2",
-        incarnation=1,
-        epoch=1,
-        agreement="same",
-        features=REQUIRED,
     )
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router = context.socket(zmq.ROUTER)
