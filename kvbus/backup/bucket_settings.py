@@ -127,7 +127,7 @@ def _certificates(variables: Mapping[str, str]) -> str | None:
         return None
     try:
         text = decoded(_read(variables, "AWS_CA_BUNDLE"))
-    except UnicodeDecodeError:
+    except UnicodeError:
         text = ""
     if "-----BEGIN CERTIFICATE-----" not in text:
         raise ConfigError(f"AWS_CA_BUNDLE: {variables['AWS_CA_BUNDLE']} has no certificate; name a file in PEM format")

@@ -323,8 +323,8 @@ def read_toml(path: Path) -> dict[str, object]:
         raise ConfigError(f"{path} does not exist; name a configuration file with --config") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}; name a TOML file") from error
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not UTF-8 at byte {error.start}; save it as UTF-8") from error
+    except UnicodeError as error:
+        raise ConfigError(f"{path} cannot be read: {error}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path} is not TOML: {error}; fix it there") from error
     except ValueError as error:

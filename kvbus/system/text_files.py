@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE, BOM_UTF32_BE, BOM_UTF32_LE
 from errno import EFBIG
 from gzip import GzipFile
 from io import BufferedReader, StringIO, TextIOWrapper
+from json import detect_encoding
 from pathlib import Path
 from typing import IO, cast
 
@@ -22,6 +22,7 @@ def settings_text(path: Path) -> str:
 
     Raises:
         OSError: The file cannot be read, or is too large for such a file.
+        UnicodeError: The file is not text. The message says what to do.
     """
     with path.open("rb") as file:
         content = file.read(MAX_SETTINGS_BYTES + 1)
@@ -34,9 +35,12 @@ def decoded(content: bytes) -> str:
     r"""Decode a whole file and normalize its line endings to ``\n``.
 
     Raises:
-        UnicodeDecodeError: The file is neither UTF-8 nor UTF-16.
+        UnicodeError: The file is neither UTF-8 nor UTF-16. The message says what to do.
     """
-    return StringIO(content.decode(_encoding(content[:_HEAD_BYTES])), newline=None).read()
+    try:
+        return StringIO(content.decode(detect_encoding(content)), newline=None).read()
+    except UnicodeDecodeError as error:
+        raise UnicodeError(f"byte {error.start} is not valid UTF-8; save the file as UTF-8") from error
 
 
 def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWrapper:
@@ -52,7 +56,9 @@ def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWr
         raise ConfigError("it is a spreadsheet or a ZIP archive; save it as CSV, or unpack it")
     if source.peek(_HEAD_BYTES).startswith(_GZIP):
         source = BufferedReader(GzipFile(fileobj=source))
-    detected = _encoding(source.peek(_HEAD_BYTES)[:_HEAD_BYTES])
+    head = source.peek(_HEAD_BYTES)[:_HEAD_BYTES]
+    # Zero bytes start a binary file, such as a snapshot of etcd, and not UTF-32. The caller names its format.
+    detected = detect_encoding(head) if any(head) else "utf-8"
     encoding = encoding if encoding and detected == "utf-8" else detected
     return TextIOWrapper(cast("IO[bytes]", source), encoding, errors="surrogateescape", newline="")
 
@@ -64,17 +70,3 @@ def is_encoding(name: str) -> bool:
     except (LookupError, ValueError):
         return False
     return True
-
-
-def _encoding(head: bytes) -> str:
-    if head.startswith(BOM_UTF8):
-        return "utf-8-sig"
-    if head in (BOM_UTF32_LE, BOM_UTF32_BE):
-        return "utf-32"
-    if head.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return "utf-16"
-    # Detect UTF-16 without a byte order mark. The supported files start with a letter, a quote or a bracket. UTF-16
-    # encodes each of these characters as one zero byte and one non-zero byte.
-    if len(head) > 1 and 0 in head[:2] and any(head[:2]):
-        return "utf-16-le" if head[0] else "utf-16-be"
-    return "utf-8"

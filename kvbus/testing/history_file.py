@@ -97,8 +97,8 @@ def parsed_history(content: bytes | str) -> History:
     """
     try:
         text = decoded(content) if isinstance(content, bytes) else content
-    except UnicodeDecodeError as error:
-        raise HistoryError(f"byte {error.start} is not valid UTF-8; write the history as UTF-8") from error
+    except UnicodeError as error:
+        raise HistoryError(str(error)) from error
     objects = _array(text) if text.lstrip().startswith("[") else _lines(text)
     _, first = next(objects, ("", None))
     header = dict(cast("Mapping[str, object]", first)) if isinstance(first, dict) else {}

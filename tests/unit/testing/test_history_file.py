@@ -120,7 +120,7 @@ def test_duplicate_field_is_rejected() -> None:
 
 
 def test_invalid_utf8_is_reported_with_its_offset() -> None:
-    with pytest.raises(HistoryError, match="byte 21 is not valid UTF-8; write the history as UTF-8"):
+    with pytest.raises(HistoryError, match="byte 21 is not valid UTF-8; save the file as UTF-8"):
         parsed_history(HEADER.encode() + b"\n\xff")
 
 
