@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, cast, get_args, get_origin
@@ -39,29 +40,25 @@ from kvbus.system.text_files import settings_text
 ENVIRONMENT_PREFIX = "KVBUS_"
 _SEPARATOR = "__"
 _MIN_REPAIR_BYTES_S = 64 << 10
-
-
-def _size_in_bytes(given: object) -> object:
-    return parse_size(given) if isinstance(given, str) else given
-
-
-def _with_full_unit(given: object) -> object:
-    """Complete a binary unit as Kubernetes writes it, such as ``Gi``."""
-    return f"{given.strip()}B" if isinstance(given, str) and given.strip().endswith(("i", "I")) else given
+_SINGLE_SIZE = re.compile(r"[\d_]+(\.0+)?|(\d*\.)?\d+\s*[A-Za-z]\D*")
+"""``ByteSize`` ignores the rest of a text, so it would read ``1,5GB`` as one byte and ``1GB 500MB`` as 1 GB."""
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes in a size such as ``10GB``, ``512MiB`` or ``512Mi``.
+    """Return the bytes in a size such as ``10GB``, ``10G``, ``512MiB`` or, as Kubernetes writes it, ``512Mi``.
 
     Raises:
         ValueError: The text is not a size.
     """
-    if (
-        re.fullmatch(r"[0-9]{1,19}|[0-9]{1,19}(\.[0-9]{1,19})? ?(b|[kmgtp](b|ib?))", text.strip(), re.IGNORECASE)
-        is None
-    ):
-        raise ValueError('should be a number of bytes, or a size such as "10GB" or "512MiB"')
-    return int(TypeAdapter(ByteSize).validate_python(_with_full_unit(text)))
+    text = text.strip()
+    if _SINGLE_SIZE.fullmatch(text):
+        with suppress(ValidationError):
+            return int(TypeAdapter(ByteSize).validate_python(f"{text}B" if text.endswith(("i", "I")) else text))
+    raise ValueError('should be a number of bytes, or a size such as "10GB" or "1.5GiB"')
+
+
+def _size_in_bytes(given: object) -> object:
+    return parse_size(given) if isinstance(given, str) else given
 
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")]
@@ -76,11 +73,10 @@ Quorum = Annotated[
     Discriminator(lambda value: "level" if isinstance(value, str) else "number"),
 ]
 Weight = Annotated[float, Field(gt=0, allow_inf_nan=False)]
-_Bytes = Annotated[ByteSize, Field(le=1 << 50), BeforeValidator(_with_full_unit)]
-Size = Annotated[ByteSize, Field(ge=1 << 20, le=1 << 50), BeforeValidator(_with_full_unit)]
+_Bytes = Annotated[int, BeforeValidator(_size_in_bytes)]
 """Bytes, as a number or as text with a unit: ``"256MiB"``, ``"1GB"``."""
-Quota = Annotated[int, BeforeValidator(_size_in_bytes), Field(ge=0, le=MAX_QUOTA_BYTES)]
-"""A plain integer, which may be written like a ``Size``."""
+Size = Annotated[_Bytes, Field(ge=1 << 20, le=1 << 50)]
+Quota = Annotated[_Bytes, Field(ge=0, le=MAX_QUOTA_BYTES)]
 
 
 class Section(BaseModel):
@@ -178,13 +174,13 @@ class StorageSection(Section):
     """``[storage]``: the storage engine, its memory budget, flushes and compaction. See EngineSettings."""
 
     engine: Name = "lsm"
-    memory_budget: Size = ByteSize(256 << 20)
+    memory_budget: Size = 256 << 20
     compression: Literal["lz4", "zstd", "none"] = "lz4"
     flush_age_s: float = Field(default=3600, gt=0, allow_inf_nan=False)
-    compaction_rate: Size = ByteSize(64 << 20)
+    compaction_rate: Size = 64 << 20
 
 
-def _check_repair_rate(bytes_s: ByteSize) -> ByteSize:
+def _check_repair_rate(bytes_s: int) -> int:
     if 0 < bytes_s < _MIN_REPAIR_BYTES_S:
         raise ValueError('should be "64KiB" or more, or 0 for no limit')
     return bytes_s
@@ -195,7 +191,7 @@ class RepairSection(Section):
 
     every_s: float = Field(default=10, ge=0.1, allow_inf_nan=False)
     tombstone_grace_s: float = Field(default=600, ge=1, allow_inf_nan=False)
-    between_dcs: Annotated[_Bytes, AfterValidator(_check_repair_rate)] = ByteSize(0)
+    between_dcs: Annotated[_Bytes, Field(ge=0, le=1 << 50), AfterValidator(_check_repair_rate)] = 0
     cpu_share: float = Field(default=1, ge=0.01, le=1, allow_inf_nan=False)
 
 
@@ -434,8 +430,6 @@ def _problem(kind: str, message: str, location: Location, value: object) -> str:
         return f"{value!r} is not a valid name; use 1 to 64 of A-Z a-z 0-9 _ . -"
     if kind == "model_type":
         return f"{value!r} is wrong: it should be a table of settings"
-    if kind == "byte_size":
-        return f"{value!r} is not a valid size; write a number and a unit, such as 256MiB"
     if kind == "literal_error" and name in ("r", "w"):
         message = message.replace(" be ", " be a number, written without quotes, or ", 1)
     reason = message.removeprefix("Input").removeprefix("String").removeprefix("Value error,")
