@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, cast
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json
-from kvbus.transfer.number_formats import plain_number
 
 FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
 KEYSPACE = "keyspace"
@@ -31,6 +30,8 @@ _ITEMS = r"""(?:(?:[^,\[{"]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]){%d}+"""
 # Any other object may be an export or a map of keys, and holds any number of records.
 RECORD_START = re.compile(rf'\[|\{{\s*"(?:{"|".join(FIELDS)})"', re.IGNORECASE).match
 _MAX_DIGITS = 19
+_TTL_TEXT = re.compile(r"\s*\d+(\.00?)?\s*")
+"""A TTL in a cell or a string. Separators depend on the locale, so ``60.000`` could mean 60 or 60000."""
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
 _EXAMPLE = '{"key": "…", "value": …}'
@@ -333,18 +334,15 @@ def _data(fields: Mapping[str, object], name: str) -> bytes:
 
 
 def _parse_ttl(ttl_ms: object) -> int:
-    try:
-        # A JSON number has one syntax, but a string may use a locale-specific number format.
-        text = ttl_ms if isinstance(ttl_ms, Number) else plain_number(ttl_ms) if isinstance(ttl_ms, str) else ""
-        number = Decimal(text)
-        if 1 <= number <= MAX_TTL_MS and number == int(number):
-            return int(number)
-    except InvalidOperation:
-        pass
-    except ValueError as error:
-        raise BadRecord(f"ttl_ms {error}") from error
+    if isinstance(ttl_ms, Number) or (isinstance(ttl_ms, str) and _TTL_TEXT.fullmatch(ttl_ms)):
+        with suppress(InvalidOperation):
+            number = Decimal(ttl_ms)
+            if 1 <= number <= MAX_TTL_MS and number == int(number):
+                return int(number)
     shown = ttl_ms if isinstance(ttl_ms, str) else _compact(ttl_ms)
-    raise BadRecord(f"ttl_ms must be a whole number of milliseconds from 1 to {MAX_TTL_MS}, not {shown[:40]}")
+    raise BadRecord(
+        f"ttl_ms must be a whole number of milliseconds from 1 to {MAX_TTL_MS}, not {shown[:40]}; write only digits"
+    )
 
 
 def _compact(value: object) -> str:

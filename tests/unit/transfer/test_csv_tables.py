@@ -1,4 +1,4 @@
-"""CSV input with custom column names, number formats and encodings, and the CSV output of ``kvbus dump``."""
+"""CSV input with custom column names and encodings, and the CSV output of ``kvbus dump``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
 from kvbus.transfer.csv_tables import Columns, Entry, table_rows
 from kvbus.transfer.file_formats import entries
-from kvbus.transfer.number_formats import plain_number
 from kvbus.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, BadRecord, DumpInfo, Record, Version
 
 ITEMS = "\nSKU;Name;Größe;Value\n0017;Öl;2,50;x\n0018;Tee;;y\n"
@@ -79,26 +78,17 @@ def test_key_in_spreadsheet_scientific_notation_is_rejected(key: str) -> None:
     assert (line, "a spreadsheet has shortened" in str(problem)) == (2, True)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        *("1234567", "1,234,567", "1.234.567", "1 234 567", "1\u00a0234\u00a0567", "1\u202f234\u202f567", "1’234’567"),
-        *("1,234,567.00", "1.234.567,00", "1234567,0", "12,34,567", " 1234567 "),
-    ],
-)
-def test_localised_number_formats_are_parsed(text: str) -> None:
-    assert float(plain_number(text)) == 1_234_567
+@pytest.mark.parametrize("text", ["60000", "60000.0", "60000.00", " 60000 "])
+def test_ttl_is_a_whole_number(text: str) -> None:
+    assert read(f"key;value;ttl_ms\na;x;{text}\n") == [(2, Record(b"a", (Version(b"x", 60_000),)))]
 
 
-@pytest.mark.parametrize("text", ["60.000", "60,000", "1.234", "123,456"])
-def test_ambiguous_number_is_rejected(text: str) -> None:
-    with pytest.raises(ValueError, match=f"{text} may be .* or .*; write it without"):
-        plain_number(text)
-
-
-@pytest.mark.parametrize("text", ["1,23,4", "1.2.3", "12.34,56,78", "x", "1,234.567,8", ""])
-def test_non_numeric_text_is_unchanged(text: str) -> None:
-    assert plain_number(text) == text
+@pytest.mark.parametrize("text", ["60.000", "60,000", "60 000", "1,234,567", "6E+04", "1.5", "0", "x"])
+def test_any_other_ttl_is_refused_with_its_cell(text: str) -> None:
+    [(line, problem)] = read(f"key;value;ttl_ms\na;x;{text}\n")
+    assert line == 2
+    assert str(problem).startswith("ttl_ms must be a whole number")
+    assert str(problem).endswith(f"not {text}; write only digits")
 
 
 versions = st.builds(Version, st.binary() | st.text().map(str.encode), st.none() | st.integers(1, 1 << 46))

@@ -44,7 +44,7 @@ def read(content: bytes) -> tuple[list[tuple[str, str, int | None]], dict[int, s
         '{\n  "key": "pear",\n  "value": 2.50\n}\n{\n  "key": "plum", "value": "a, b", "ttl_ms": 60000\n}\n',
         'key,value,ttl_ms\npear,2.50,\nplum,"a, b",60000\n',
         "Key;Value;TTL ms\npear;2.50\n;;\nplum;a, b;60000.0\n",
-        "ttl_ms\tvalue\tkey\n\t2.50\tpear\n6E+04\ta, b\tplum\n",
+        "ttl_ms\tvalue\tkey\n\t2.50\tpear\n60000\ta, b\tplum\n",
         'Fruit of May\n\nkey, value, ttl_ms\npear, 2.50,\nplum, "a, b", 60000\n',
     ],
 )
@@ -132,8 +132,8 @@ def test_dump_output_round_trips(key: bytes, versions: list[tuple[bytes, int | N
         ('{"key": "k", "siblings": ["x"]}', "a sibling must have"),
         ('{"key": "k", "value": "x", "ttl_ms": 0}', "ttl_ms must be .* not 0"),
         ('{"key": "k", "value": "x", "ttl_ms": 1.5}', "ttl_ms must be .* not 1.5"),
-        ('{"key": "k", "value": "x", "ttl_ms": "1,000"}', "1,000 may be 1 or 1000"),
-        ('{"key": "k", "value": "x", "ttl_ms": "60.000"}', "60.000 may be 60 or 60000"),
+        ('{"key": "k", "value": "x", "ttl_ms": "1,000"}', "not 1,000; write only digits"),
+        ('{"key": "k", "value": "x", "ttl_ms": "60.000"}', "not 60.000; write only digits"),
         ("[" * 100_000, "nested too deeply"),
     ],
 )
