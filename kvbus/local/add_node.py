@@ -9,6 +9,8 @@ from shutil import rmtree
 from time import sleep
 from typing import cast
 
+import tomli_w
+
 from kvbus.config.data_centres import least_populated_dc
 from kvbus.config.loader import NodeConfig, load_config
 from kvbus.config.schema import read_toml
@@ -18,7 +20,6 @@ from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import check_ports
 from kvbus.local.process import module_environment
-from kvbus.local.toml_writer import toml_text
 from kvbus.system.folders import write_durably
 from kvbus.system.shell_quoting import shell_word
 
@@ -145,7 +146,7 @@ def write_joining_config(node: LocalNode, running: list[LocalNode], nodes: Itera
         "cluster": {**shared, "join": [each.client for each in running]},
     }
     Path(node.data_dir).mkdir(parents=True)
-    write_durably(Path(node.config), toml_text(settings).encode())
+    write_durably(Path(node.config), tomli_w.dumps(settings).encode())
     return load_config(Path(node.config), module_environment())
 
 

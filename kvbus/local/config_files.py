@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
+import tomli_w
+
 from kvbus.config.data_centres import Sites
 from kvbus.config.loader import load_config
 from kvbus.config.schema import ClusterSection, KeyspaceSection, read_toml
@@ -15,7 +17,6 @@ from kvbus.core.capabilities import CONSISTENCY_SETTINGS
 from kvbus.core.topology.replication_factor import LOCAL_QUORUMS, needs_quorums
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, LocalNode
-from kvbus.local.toml_writer import toml_text
 from kvbus.plugins import mode_name
 from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.security.new_keys import make_cluster
@@ -90,7 +91,7 @@ def write_configs(
             settings = _merged(
                 _merged(_defaults(node, placement, insecure), existing), _addresses(node, nodes, existing, sites)
             )
-            _write(path, toml_text(_with_quorums(_merged(settings, added))))
+            _write(path, tomli_w.dumps(_with_quorums(_merged(settings, added))))
             _check(path, environ, str(extra or node.config))
         for node, path in staged.items():
             if not ClusterFolder(node.folder.parent).exists():
@@ -167,7 +168,7 @@ def write_switched(nodes: Sequence[LocalNode], switched: Mapping[str, KeyspaceSe
             kept = {key: value for key, value in _table(sections, name).items() if key not in CONSISTENCY_SETTINGS}
             sections[name] = kept | switched[name].model_dump(exclude_unset=True)
         staged = Path(node.config).with_suffix(".toml.new")
-        _write(staged, toml_text({**settings, "keyspaces": sections}))
+        _write(staged, tomli_w.dumps({**settings, "keyspaces": sections}))
         staged.replace(node.config)
 
 
@@ -218,7 +219,7 @@ def _use_own_data(node: LocalNode, earlier: LocalNode) -> None:
     if not config.exists():
         return
     # Replace only the text of this setting, so that the rest of the file stays exactly as it is.
-    absolute, relative = (toml_text({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
+    absolute, relative = (tomli_w.dumps({"data_dir": path}).strip() for path in (earlier.data_dir, _DATA_DIR))
     text = decoded(config.read_bytes())
     if absolute in text:
         config.write_text(text.replace(absolute, relative, 1), encoding="utf-8")

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import cast
 
+import tomli_w
+
 from kvbus.config.schema import read_toml
 from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.local.folder import LocalNode
-from kvbus.local.toml_writer import toml_text
 from kvbus.node.topology_file import document_in
 from kvbus.system.folders import write_durably
 
@@ -43,7 +44,7 @@ def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
     if others and ("join" in cluster or founders.isdisjoint(each.name for each in others)):
         cluster.pop("initial_members", None)
         cluster["join"] = [each.client for each in sorted(others, key=lambda each: not each.is_running())]
-        write_durably(Path(node.config), toml_text({**settings, "cluster": cluster}).encode())
+        write_durably(Path(node.config), tomli_w.dumps({**settings, "cluster": cluster}).encode())
 
 
 def _document(node: LocalNode) -> Document | None:

@@ -52,7 +52,7 @@ class LocalStore:
 
         folder = Path(path).expanduser().resolve()
         wanted = _sections(keyspaces, folder) if keyspaces else {}
-        default = wanted["default"].model_dump(exclude_unset=True) if "default" in wanted else {}
+        default = wanted["default"].model_dump(exclude_unset=True, exclude_none=True) if "default" in wanted else {}
         if default.get("mode", "cp") == "cp":
             default = {**_DEFAULT_SETTINGS, **default}
         self._folder: StoreFolder | None = StoreFolder(folder, {"default": default})

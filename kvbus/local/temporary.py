@@ -10,6 +10,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+import tomli_w
+
 from kvbus.client import Client
 from kvbus.config.data_centres import Sites, cross_dc_links
 from kvbus.core.faults.link_rules import MAX_HANG_MS, MAX_MS, PARTITION, Rule
@@ -21,7 +23,6 @@ from kvbus.local.folder import PORTS_PER_NODE, LocalNode, planned_node
 from kvbus.local.launch import StartedNode, start, wait_until_ready
 from kvbus.local.ports import PortBlock
 from kvbus.local.process import last_line, module_environment
-from kvbus.local.toml_writer import toml_text
 from kvbus.local.watchdog import Watchdog
 from kvbus.security.key_files import FIRST_CLIENT
 
@@ -228,7 +229,7 @@ class TemporaryCluster:
         if self._keyspaces is not None:
             extra = self.folder / "keyspaces.toml"
             tables = {name: dict(settings) for name, settings in self._keyspaces.items()}
-            extra.write_text(toml_text({"keyspaces": tables}), encoding="utf-8")
+            extra.write_text(tomli_w.dumps({"keyspaces": tables}), encoding="utf-8")
         nodes, environ = list(self.nodes.values()), module_environment()
         write_configs(nodes, mode=None, extra=extra, environ=environ, secure=self._secure, sites=self._sites)
         if self._secure:

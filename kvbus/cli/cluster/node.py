@@ -46,9 +46,10 @@ def node(config: ConfigOption) -> None:
 
 def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> None:
     """Validate a configuration file and print it with the defaults filled in."""
+    import tomli_w
+
     from kvbus.config.loader import load_config
     from kvbus.config.warnings import config_warnings
-    from kvbus.local.toml_writer import toml_text
     from kvbus.security.key_files import client_grants, cluster_keys
 
     with report_errors(output):
@@ -61,6 +62,6 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
             print_json(cast("Mapping[str, object]", effective))
         else:
             say(f"# {config} is valid. These are its settings, including the defaults:\n")
-            say(toml_text(effective).rstrip())
+            say(tomli_w.dumps(effective).rstrip())
     for warning in config_warnings(settings):
         print_stderr(f"kvbus: {warning}")

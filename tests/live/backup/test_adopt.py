@@ -12,13 +12,13 @@ from time import monotonic, sleep
 
 import pytest
 import redis
+import tomli_w
 
 from kvbus import Client, LockLost
 from kvbus.config.schema import read_toml
 from kvbus.errors import KvbusError
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness
-from kvbus.local.toml_writer import toml_text
 from kvbus.node.identity import IdentityFile
 from kvbus.runtime.disk.os_disk import OsDisk
 from tests.live.bulk_data import empty_directory, wait_until_filled
@@ -335,7 +335,7 @@ def test_members_change_to_host_names_one_at_a_time(tmp_path):
             settings = read_toml(path)
             for member in settings["cluster"]["initial_members"]:
                 member |= {key: member[key].replace("127.0.0.1", "localhost") for key in ("client", "peer", "gossip")}
-            path.write_text(toml_text(settings), encoding="utf-8")
+            path.write_text(tomli_w.dumps(settings), encoding="utf-8")
             nodes.launch(name)
             await_ready(nodes)
         with nodes.client("n1") as client:

@@ -5,9 +5,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import tomli_w
 
 from kvbus import Client, LockLost, UnknownKeyspace
-from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
 from tests.live.polling import wait_for
 
@@ -16,7 +16,7 @@ KEYSPACES = {"default": {"mode": "cp", "placement": "one"}}
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
-    settings = toml_text({"keyspaces": KEYSPACES})
+    settings = tomli_w.dumps({"keyspaces": KEYSPACES})
     with (
         local_cluster(tmp_path_factory.mktemp("node"), nodes=1, settings=settings) as cluster,
         Client(cluster.addresses) as opened,

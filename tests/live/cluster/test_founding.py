@@ -4,10 +4,10 @@ import shutil
 import tomllib
 
 import pytest
+import tomli_w
 
 from kvbus.errors import ClientError
 from kvbus.local.launch import readiness
-from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
 
@@ -41,7 +41,7 @@ def join_through(config, member):
     settings = tomllib.loads(config.read_text())
     del settings["cluster"]["initial_members"]
     settings["cluster"]["join"] = [member]
-    config.write_text(toml_text(settings))
+    config.write_text(tomli_w.dumps(settings))
 
 
 def test_nodes_wait_for_their_volumes_but_are_still_rebuilt_and_joined(tmp_path):

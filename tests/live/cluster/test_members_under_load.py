@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -15,6 +15,7 @@ from time import monotonic, sleep
 from typing import Any, cast
 
 import pytest
+import tomli_w
 
 from kvbus import Client
 from kvbus.errors import KvbusError, RequestTimeout
@@ -135,14 +136,13 @@ def move(cluster: LocalCluster, name: str, number: int) -> None:
     old = cluster.node(name)
     fresh = planned_node(cluster.folder, number, int(nodes[0].client.rpartition(":")[2]))
     fresh = replace(fresh, name=name, config=old.config, data_dir=old.data_dir, pid=None)
-    text = Path(old.config).read_text(encoding="utf-8")
-    asked = json.dumps([each.client for each in nodes if each.name != name])
-    text = re.sub(r"initial_members = \[.*?^\]$", f"join = {asked}", text, flags=re.DOTALL | re.MULTILINE)
-    for key in ("client", "peer", "gossip", "http"):
-        text = text.replace(f'{key} = "{getattr(old, key)}"', f'{key} = "{getattr(fresh, key)}"')
+    settings = tomllib.loads(Path(old.config).read_text(encoding="utf-8"))
+    del settings["cluster"]["initial_members"]
+    settings["cluster"]["join"] = [each.client for each in nodes if each.name != name]
+    settings["listen"] = {key: getattr(fresh, key) for key in ("client", "peer", "gossip", "http")}
     Path(old.config).parent.rename(cluster.folder / "broken")
     Path(fresh.data_dir).mkdir(parents=True)
-    Path(fresh.config).write_text(text, encoding="utf-8")
+    Path(fresh.config).write_text(tomli_w.dumps(settings), encoding="utf-8")
     ClusterFolder(cluster.folder).write([fresh if each.name == name else each for each in nodes])
 
 

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from typing import IO
 
 import pytest
+import tomli_w
 
 from kvbus.client import Client
-from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
 from tests.programs import output_of, run_program
 from tests.tidy.tree import CHECKOUT
@@ -30,7 +30,7 @@ KEYSPACES = {
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory) -> Iterator[list[str]]:
-    with local_cluster(tmp_path_factory.mktemp("pages"), settings=toml_text({"keyspaces": KEYSPACES})) as running:
+    with local_cluster(tmp_path_factory.mktemp("pages"), settings=tomli_w.dumps({"keyspaces": KEYSPACES})) as running:
         with Client(running.addresses, keyspace="bank") as client:
             client.put("account", "100")  # The tutorial writes this key with the command line.
         yield [address.removeprefix("tcp://") for address in running.addresses]

@@ -9,16 +9,16 @@ from time import sleep
 
 import pytest
 import redis
+import tomli_w
 
 from kvbus.gateway.redis.scripts.pool import MAX_WORKERS
-from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
 from tests.live.processes import GATEWAY_MIB, NODE_MIB, children, cpu_seconds, peak_mib
 from tests.live.redis_gateway import PATIENT, SESSIONS, redis_gateway
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-SETTINGS = toml_text({"keyspaces": {"default": {**SESSIONS, "value_bytes": 1 << 20}}})
+SETTINGS = tomli_w.dumps({"keyspaces": {"default": {**SESSIONS, "value_bytes": 1 << 20}}})
 
 
 def warm_up(client: redis.Redis) -> None:

@@ -21,8 +21,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+import tomli_w
 
-from kvbus.local.toml_writer import toml_text
 from tests.live.local_cluster import local_cluster
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, SESSIONS, need, redis_gateway
@@ -41,7 +41,7 @@ def gateway(tmp_path_factory):
     if "VALKEY_SOURCE" not in os.environ:
         pytest.skip("set VALKEY_SOURCE to a checkout of Valkey")
     need("tclsh")
-    settings = toml_text({"keyspaces": {"default": SESSIONS}})
+    settings = tomli_w.dumps({"keyspaces": {"default": SESSIONS}})
     with (
         local_cluster(tmp_path_factory.mktemp("valkey"), nodes=1, settings=settings) as cluster,
         redis_gateway(cluster.addresses, "--allow-flush", *PATIENT) as running,

@@ -7,12 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from kvbus.config.loader import NodeConfig, load_config
 from kvbus.core.keyspace import DroppedKeyspace, Keyspace
 from kvbus.core.topology import Topology
 from kvbus.errors import ConfigError
-from kvbus.local.toml_writer import toml_text
 from kvbus.ports.engine import EngineSettings
 
 MINIMAL = '[node]\nname = "n1"\ndata_dir = "data"\n'
@@ -368,12 +368,12 @@ def test_cp_keyspace_rejects_quorum_and_conflict_settings(tmp_path: Path, settin
 
 def test_effective_configuration_of_a_cp_keyspace_round_trips(tmp_path: Path) -> None:
     config = load(tmp_path, MINIMAL + '[keyspaces.a]\nmode = "cp"\n')
-    assert load(tmp_path, toml_text(config.effective())) == config
+    assert load(tmp_path, tomli_w.dumps(config.effective())) == config
 
 
 def test_effective_configuration_round_trips(tmp_path: Path) -> None:
     config = load(tmp_path, THREE)
-    assert load(tmp_path, toml_text(config.effective())) == config
+    assert load(tmp_path, tomli_w.dumps(config.effective())) == config
 
 
 def test_join_settings_from_the_environment_round_trip(tmp_path: Path) -> None:
@@ -383,13 +383,13 @@ def test_join_settings_from_the_environment_round_trip(tmp_path: Path) -> None:
     }  # fmt: skip
     config = load(tmp_path, MINIMAL, environ)
     assert (config.join, config.members[0].client) == (("tcp://a:1", "tcp://b:1"), "tcp://c:7400")
-    assert load(tmp_path, toml_text(config.effective())) == config
+    assert load(tmp_path, tomli_w.dumps(config.effective())) == config
 
 
 def test_text_that_toml_would_misread_is_escaped(tmp_path: Path) -> None:
     strange = 'a "quoted" \\ back\x7fslash é ☃\n'
     path = tmp_path / "config.toml"
-    path.write_text(toml_text({"node": {"name": "n1", "data_dir": strange}}), encoding="utf-8")
+    path.write_text(tomli_w.dumps({"node": {"name": "n1", "data_dir": strange}}), encoding="utf-8")
     assert load_config(path, {}).data_dir == str(tmp_path / strange)
 
 

@@ -13,12 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import relocated_nodes, write_configs
 from kvbus.local.folder import PORT_NAMES, ClusterFolder, LocalNode, planned_node
-from kvbus.local.toml_writer import toml_text
 from kvbus.security.new_keys import make_cluster
 from tests.unit.local.cluster_files import BASE_PORT, make
 
@@ -241,7 +241,7 @@ def test_new_settings_keep_members_and_join_if_the_ports_are_unchanged(tmp_path:
     listen = {purpose: getattr(joined, purpose) for purpose in PORT_NAMES}
     cluster = {"name": "c", "join": [nodes[0].client]}
     settings = {"node": {"name": "n3", "data_dir": "data"}, "listen": listen, "cluster": cluster}
-    Path(joined.config).write_text(toml_text(settings))
+    Path(joined.config).write_text(tomli_w.dumps(settings))
     (tmp_path / "more.toml").write_text("[limits]\nsiblings = 7\n")
     write_configs([*nodes, joined], mode=None, extra=tmp_path / "more.toml", environ={})
     configs = [load_config(Path(node.config), {}) for node in (*nodes, joined)]

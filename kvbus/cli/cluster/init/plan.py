@@ -9,6 +9,8 @@ from importlib.resources import files
 from pathlib import Path
 from typing import cast
 
+import tomli_w
+
 from kvbus.cli.cluster.init.machines import Machine, Node, check_data_centres, nodes_on
 from kvbus.cli.cluster.init.node_files import (
     CONFIG_FILE,
@@ -34,7 +36,6 @@ from kvbus.core.placement.table import PlacedNode
 from kvbus.core.topology.replication_factor import LOCAL_QUORUMS, needs_quorums
 from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
-from kvbus.local.toml_writer import toml_text
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, cluster_keys
 from kvbus.security.new_keys import make_cluster
 
@@ -152,7 +153,7 @@ class Plan:
     def _write_machine(self, folder: Path, machine: Machine) -> None:
         folder.mkdir()
         for node in (node for node in self.nodes if node.machine == machine):
-            settings = toml_text({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
+            settings = tomli_w.dumps({**node.own_settings(joins=bool(self.join_addresses)), **self.shared})
             (folder / _config_name(node)).write_text(_HEADING.format(node.name) + settings, encoding="utf-8")
         unit = files("kvbus.cli.cluster.init").joinpath(UNIT_FILE).read_text(encoding="utf-8")
         for plain, templated in _TEMPLATE_CHANGES.items() if self.instances else ():
