@@ -7,6 +7,7 @@ from socket import has_dualstack_ipv6
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
 from kvbus.autoscale.policy import Decision, Rules, Sample
+from kvbus.core.addresses import split_address
 from kvbus.errors import ConfigError
 
 _STEPS = {1: "out", 0: "none", -1: "in"}
@@ -50,12 +51,12 @@ class AutoscaleMetrics:
         Raises:
             ConfigError: The address cannot be bound.
         """
-        host, _, port = address.rpartition(":")
+        host, port = split_address(address)
         if host == "*":
             host = "::" if has_dualstack_ipv6() else "0.0.0.0"
         try:
-            start_http_server(int(port), host.strip("[]"), self.registry)
-        except (OSError, OverflowError) as error:
+            start_http_server(int(port), host, self.registry)
+        except OSError as error:
             raise ConfigError(f"--http {address} cannot be used: {error}; choose another one") from error
 
     def _gauge(self, name: str, text: str) -> Gauge:

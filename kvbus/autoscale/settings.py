@@ -10,10 +10,11 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, ValidationError, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
 
 from kvbus.autoscale.policy import Rules
 from kvbus.config.schema import Section
+from kvbus.core.addresses import is_address
 from kvbus.errors import ConfigError
 
 _DEFAULTS = Rules(min=3, max=3)
@@ -27,6 +28,12 @@ def _seconds(given: object) -> object:
     if isinstance(given, str) and match is None:
         raise ValueError("should be a duration such as 90s, 2m or 1h")
     return float(match[1]) * _UNITS[match[2]] if match else given
+
+
+def _address(given: str) -> str:
+    if not is_address(given, lowest_port=0):
+        raise ValueError("should be HOST:PORT, such as 127.0.0.1:7404")
+    return given
 
 
 _PROVIDERS_BY_SETTING = {
@@ -56,7 +63,7 @@ class AutoscaleSettings(Section):
     every: Seconds = 10.0
     dir: str | None = None
     connect: str | None = None
-    http: str | None = Field(default=None, pattern=r"^.+:\d{1,5}$")
+    http: Annotated[str, AfterValidator(_address)] | None = None
     add_command: str = ""
     remove_command: str = ""
     statefulset: str = "kvbus"
@@ -117,6 +124,4 @@ def _problem(kind: str, message: str, name: str) -> str:
     if kind == "extra_forbidden":
         close = get_close_matches(name, AutoscaleSettings.model_fields, 1)
         return f"there is no such setting; {f'did you mean {_option(close[0])}?' if close else 'see --help'}"
-    if kind == "string_pattern_mismatch":
-        return "should be HOST:PORT, such as 127.0.0.1:7404"
     return "is required" if kind == "missing" else message.removeprefix("Value error, ")

@@ -11,6 +11,7 @@ from socket import inet_aton
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from kvbus.core.addresses import is_address, split_address
 from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.request import MAX_DEADLINE_MS
@@ -22,7 +23,6 @@ DIRECT_ROUTING = "?routing=direct"
 SIMULATION = "?simulation="
 """The start of the query in the URL of a simulated cluster."""
 _SCHEME = "kvbus://"
-_HOST = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
 _EXAMPLE = "write it as kvbus://host:port,host:port/keyspace"
 _OPTIONS = f"routing=direct, retry_writes=true or false, failure_timeout_ms, and deadline_ms=1 to {MAX_DEADLINE_MS}"
 _FAILURE_TIMEOUTS_MS = range(DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS + 1)
@@ -115,8 +115,8 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
 
 def has_host_name(address: str) -> bool:
     """Return whether a node address contains a host name, which may resolve to several IP addresses."""
-    host = address.removeprefix("tcp://").rpartition(":")[0]
-    if not address.startswith("tcp://") or host.startswith("["):
+    host, _ = split_address(address)
+    if not address.startswith("tcp://") or ":" in host:
         return False
     try:
         inet_aton(host)
@@ -138,17 +138,7 @@ def _address(text: str) -> str:
 
 
 def _host_and_port(part: str) -> str:
-    if part.startswith("["):
-        host, bracket, rest = part.partition("]")
-        host += bracket
-    else:
-        host, colon, port = part.partition(":")
-        rest = colon + port
-    if not host.strip("[]"):
-        raise ConfigError(f"a node address has no host; {_EXAMPLE}")
-    if not _HOST.fullmatch(host):
-        raise ConfigError(f"a node's host is neither a name nor an IP address; {_EXAMPLE}")
-    number = rest[1:] if rest else str(DEFAULT_PORT)
-    if (rest and rest[0] != ":") or not (number.isascii() and number.isdigit()) or not 0 < int(number) < 65_536:
-        raise ConfigError(f"a node's port is not from 1 to 65535 (put IPv6 hosts in brackets); {_EXAMPLE}")
-    return f"{host}:{number}"
+    for address in (part, f"{part}:{DEFAULT_PORT}"):
+        if is_address(address) and split_address(address)[0] != "*":
+            return address
+    raise ConfigError(f"a node needs a valid host, in brackets for IPv6, and a port from 1 to 65535; {_EXAMPLE}")

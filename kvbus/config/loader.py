@@ -5,20 +5,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
 
 from kvbus.config.node_config import Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
+from kvbus.core.addresses import is_address, is_wildcard, join_address, split_address
 from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.table import load_bounds
 from kvbus.core.quorum import DEFAULT_QUORUM
 from kvbus.core.topology import Member
-from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.replication_factor import NO_DEFAULT_QUORUMS, WRITE_QUORUMS, needs_quorums, total_replicas
 from kvbus.errors import ConfigError
 from kvbus.plugins import engine_plugin, mode_capabilities
@@ -26,8 +25,6 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
 
 __all__ = ["Listen", "NodeConfig", "load_config", "replication_factor"]
-
-_ADDRESS = re.compile(r"(?P<scheme>tcp://)?(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9_.-]+|\*):(?P<port>[0-9]{1,5})")
 
 
 def load_config(path: Path, environ: Mapping[str, str]) -> NodeConfig:
@@ -173,7 +170,7 @@ class _Validator:
         """Return the address that this node advertises when ``initial_members`` is not set."""
         host = self._settings.node.host
         if host is not None:
-            return f"tcp://{f'[{host}]' if ':' in host else host}:{address.rpartition(':')[2]}"
+            return f"tcp://{join_address(host, split_address(address)[1])}"
         if self._settings.cluster.join is not None and is_wildcard(address):
             raise self._origin.error(
                 ("listen", key), f"{address!r} is not an address that other nodes can reach; set [node] host"
@@ -285,13 +282,12 @@ class _Validator:
                 raise self._origin.error(("keyspaces", name, "mode"), problem)
 
     def _address(self, location: Location, address: str) -> tuple[str, int]:
-        """Return the host and port. Every address except the HTTP address must start with ``tcp://``."""
+        """Return the host and port. The address must be ASCII and, except for HTTP, start with ``tcp://``."""
         scheme = "" if location[-1] == "http" else "tcp://"
-        match = _ADDRESS.fullmatch(address)
-        port = int(match["port"]) if match else 0
-        if match is None or (match["scheme"] or "") != scheme or not 1 <= port <= 65_535:
+        if not (address.isascii() and address.startswith(scheme) and is_address(address.removeprefix(scheme))):
             raise self._origin.error(location, f"{address!r} is not a valid address; write {scheme}host:port")
-        return match["host"].strip("[]"), port
+        host, port = split_address(address)
+        return host, int(port)
 
 
 def _is_loopback(host: str) -> bool:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from ipaddress import ip_address
 
 from kvbus.config.data_centres import critical_dcs
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
+from kvbus.core.addresses import is_ip_address, is_wildcard, split_address
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 from kvbus.core.topology import Topology
-from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
@@ -60,18 +59,10 @@ def _differ(bound: str, advertised: str) -> bool:
 
     Host names are not resolved.
     """
-    (host, _, port), (advertised_host, _, advertised_port) = (each.rpartition(":") for each in (bound, advertised))
+    (host, port), (advertised_host, advertised_port) = split_address(bound), split_address(advertised)
     if port != advertised_port:
         return True
-    return not is_wildcard(bound) and _is_numeric(host) and _is_numeric(advertised_host) and host != advertised_host
-
-
-def _is_numeric(host: str) -> bool:
-    try:
-        ip_address(host.removeprefix("tcp://").strip("[]"))
-    except ValueError:
-        return False
-    return True
+    return not is_wildcard(bound) and is_ip_address(host) and is_ip_address(advertised_host) and host != advertised_host
 
 
 def _replicas(config: NodeConfig) -> list[str]:

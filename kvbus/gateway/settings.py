@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.settings import Routing
+from kvbus.core.addresses import is_address, join_address, split_address
 from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
@@ -19,7 +20,6 @@ LOOPBACK = "127.0.0.1"
 REDIS_DEADLINE_MS = 4500
 REDIS_MAX_CLIENTS = 10_000
 _HOST_NAME = re.compile(r"[a-z0-9_.-]+")
-_HIGHEST_PORT = 65_535
 _HIGHEST_DATABASE = 1023
 
 
@@ -36,12 +36,12 @@ class Address(NamedTuple):
         Raises:
             ConfigError: The text is not an address. The message names ``option``.
         """
-        host, _, port = text.strip().rpartition(":")
-        number = _number(port, _HIGHEST_PORT)
-        if number is None or "/" in host or (":" in host and not host.startswith("[")):
+        given = text.strip().lower()
+        address = given if split_address(given)[0] else join_address(LOOPBACK, given.removeprefix(":"))
+        if not is_address(address, lowest_port=0):
             raise ConfigError(f"{option} {text!r} is not an address; write it as 127.0.0.1:PORT or [::1]:PORT")
-        host = host.strip("[]").lower()
-        return cls({"": LOOPBACK, "localhost": LOOPBACK, "*": "0.0.0.0"}.get(host, host), number)
+        host, port = split_address(address)
+        return cls({"localhost": LOOPBACK, "*": "0.0.0.0"}.get(host, host), int(port))
 
     @property
     def is_loopback(self) -> bool:
@@ -52,7 +52,7 @@ class Address(NamedTuple):
             return False
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ def parse_databases(given: Sequence[str]) -> dict[int, str]:
     databases: dict[int, str] = {}
     for text in given:
         digits, _, keyspace = (part.strip() for part in text.partition("="))
-        number = _number(digits, _HIGHEST_DATABASE)
+        number = _database_number(digits)
         if number is None or not keyspace or not keyspace.isprintable():
             raise ConfigError(
                 f"--db {text!r} must be a number from 0 to {_HIGHEST_DATABASE} and a keyspace, such as --db 0=sessions"
@@ -128,6 +128,6 @@ def parse_databases(given: Sequence[str]) -> dict[int, str]:
     return {0: DEFAULT_KEYSPACE, **databases}
 
 
-def _number(text: str, highest: int) -> int | None:
-    is_number = text.isascii() and text.isdigit() and len(text) <= len(str(highest))
-    return int(text) if is_number and int(text) <= highest else None
+def _database_number(text: str) -> int | None:
+    is_number = text.isascii() and text.isdigit() and len(text) <= len(str(_HIGHEST_DATABASE))
+    return int(text) if is_number and int(text) <= _HIGHEST_DATABASE else None

@@ -19,6 +19,7 @@ from time import monotonic, sleep
 from typing import cast
 
 from kvbus.client.api.member_id import MemberId
+from kvbus.core.addresses import split_address
 from kvbus.errors import ConfigError
 from kvbus.local.process import is_exiting, is_node, is_stopped, send_signal
 from kvbus.security.key_files import FIRST_CLIENT, read_table
@@ -58,7 +59,7 @@ class LocalNode:
 
     def port(self, purpose: str = "client") -> int:
         """Return the port for ``purpose``, which is one of ``PORT_NAMES``."""
-        return int(getattr(self, purpose).rpartition(":")[2])
+        return int(split_address(getattr(self, purpose))[1])
 
     def member_id(self) -> MemberId:
         """Return the node's identity from its data directory, or only its name if the identity cannot be read."""
@@ -331,6 +332,6 @@ def _node(entry: Mapping[str, object]) -> LocalNode:
     pid = entry["pid"]
     texts = {each.name: str(entry[each.name]) for each in fields(LocalNode) if each.name != "pid"}
     for purpose in PORT_NAMES:
-        if not texts[purpose].rpartition(":")[2].isdecimal():
+        if not split_address(texts[purpose])[1].isdecimal():
             raise ValueError(f"{purpose} {texts[purpose]!r} has no port")
     return LocalNode(pid=pid if isinstance(pid, int) else None, **texts)

@@ -15,9 +15,9 @@ from uuid import uuid4
 from kvbus.cluster.paxos import PaxosState
 from kvbus.config.loader import NodeConfig
 from kvbus.config.overrides import ignored_settings
+from kvbus.core.addresses import is_wildcard
 from kvbus.core.backup.advice import divergence_advice
 from kvbus.core.topology import Topology
-from kvbus.core.topology.addresses import is_wildcard
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly

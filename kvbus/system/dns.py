@@ -12,6 +12,8 @@ from queue import Empty, SimpleQueue
 from socket import SOCK_STREAM, getaddrinfo
 from threading import Thread
 
+from kvbus.core.addresses import join_address, split_address
+
 _LOOK_UP_SECONDS = 3.0
 # The maximum number of concurrent lookups of one host. Lookups may overlap because an unanswered lookup takes up to a
 # minute, whereas a new lookup may succeed immediately.
@@ -27,11 +29,9 @@ def resolve(host: str) -> list[str]:
 
 def is_same_endpoint(one: str, other: str) -> bool:
     """Return whether two addresses of the form ``tcp://host:port`` have the same port and share a numeric address."""
-    (host, _, port), (other_host, _, other_port) = (
-        each.removeprefix("tcp://").rpartition(":") for each in (one, other)
-    )
+    (host, port), (other_host, other_port) = split_address(one), split_address(other)
     try:
-        return port == other_port and not set(resolve(host.strip("[]"))).isdisjoint(resolve(other_host.strip("[]")))
+        return port == other_port and not set(resolve(host)).isdisjoint(resolve(other_host))
     except (OSError, UnicodeError):
         return False
 
@@ -85,7 +85,7 @@ class Resolver:
 
     def endpoints(self, host: str, port: str) -> list[str]:
         """Return the addresses of ``host`` in ZeroMQ's form, with ``port``."""
-        return [f"tcp://{f'[{each}]' if ':' in each else each}:{port}" for each in self.addresses(host)]
+        return [f"tcp://{join_address(each, port)}" for each in self.addresses(host)]
 
     def failure(self, host: str) -> str:
         """Return the error of the last completed lookup, or an empty string if it succeeded or none has completed."""

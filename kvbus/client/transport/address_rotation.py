@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from kvbus.client.url import has_host_name
+from kvbus.core.addresses import split_address
 from kvbus.system.dns import Resolver
 
 _QUICK_SECONDS = 0.1
@@ -26,7 +27,7 @@ class AddressRotation:
         self.is_named = has_host_name(address)
         self.attempts: Counter[str] = Counter()
         self._resolver = resolver
-        self._host, _, self._port = address.removeprefix("tcp://").rpartition(":")
+        self._host, self._port = split_address(address)
         self._started_at = now
         self._endpoints: list[str] = []
         self._tried: dict[str, None] = {}

@@ -21,6 +21,7 @@ from threading import Thread
 
 import zmq
 
+from kvbus.core.addresses import split_address
 from kvbus.security.key_files import ClientKey, checked_key_path, client_key, inline_client_key, is_inline
 
 _PROBE_TIMEOUT_SECONDS = 2.0
@@ -109,10 +110,10 @@ class Credentials:
 
 def _mechanism(endpoint: str) -> str:
     """Return the security mechanism of the server at ``tcp://host:port``, or an empty string if it is not ZeroMQ."""
-    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    host, port = split_address(endpoint)
     greeting = b""
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _PROBE_TIMEOUT_SECONDS) as connection:
+        with socket.create_connection((host, int(port)), _PROBE_TIMEOUT_SECONDS) as connection:
             connection.sendall(_GREETING)
             while len(greeting) < _MECHANISM_ENDS and (part := connection.recv(_MECHANISM_ENDS)):
                 greeting += part

@@ -6,13 +6,15 @@ from collections import Counter
 from collections.abc import Sequence
 from ipaddress import ip_address
 
+from kvbus.core.addresses import split_address
+
 
 def host_of(address: str) -> str:
     """Return the host of ``tcp://host:port``. Host names are not resolved.
 
     The result is empty for a wildcard, and for a loopback address, because a local cluster shares its host on purpose.
     """
-    host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]").lower()
+    host = split_address(address)[0].lower()
     try:
         ip = ip_address(host)
     except ValueError:

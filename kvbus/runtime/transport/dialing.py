@@ -7,12 +7,12 @@ error, such as a DEALER connecting to a PUB. The socket must then be connected a
 from __future__ import annotations
 
 from collections.abc import Callable
-from ipaddress import ip_address
 from math import inf
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from kvbus.core.addresses import is_ip_address, split_address
 from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.runtime.transport.sockets import Log, has_message
 from kvbus.system.dns import Resolver
@@ -60,8 +60,8 @@ class Dialer:
         self._socket = socket
         self._monitor = socket.get_monitor_socket(_EVENTS)
         self._address = address
-        host, _, self._port = address.removeprefix("tcp://").rpartition(":")
-        self._host_name = "" if _is_numeric(host.strip("[]")) else host
+        host, self._port = split_address(address)
+        self._host_name = "" if is_ip_address(host) else host
         self._endpoints = [] if self._host_name else [address]
         self._connected_to = ""
         self._is_connected = False
@@ -163,11 +163,3 @@ class Dialer:
         if self._connected_to:
             self._socket.disconnect(self._connected_to)
             self._connected_to = ""
-
-
-def _is_numeric(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -26,6 +26,7 @@ from struct import Struct
 import zmq
 from zmq import zmq_poll
 
+from kvbus.core.addresses import split_address
 from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS
 from kvbus.errors import ConfigError
 
@@ -184,7 +185,7 @@ def bind(socket: zmq.Socket[bytes], address: str, setting: str) -> None:
 
 def bound_port(socket: zmq.Socket[bytes]) -> int:
     """Return the TCP port on which ``socket`` listens."""
-    return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+    return int(split_address(socket.getsockopt_string(zmq.LAST_ENDPOINT))[1])
 
 
 def check_addresses(

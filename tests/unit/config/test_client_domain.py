@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvbus.config.loader import load_config
-from kvbus.core.topology.addresses import in_domain
+from kvbus.core.addresses import in_domain
 from kvbus.errors import ConfigError
 from kvbus.sim.world import World
 

@@ -32,6 +32,7 @@ from kvbus.cli.cluster.init.templates import (
     write_targets,
 )
 from kvbus.config.loader import load_config
+from kvbus.core.addresses import split_address
 from kvbus.core.placement.table import PlacedNode
 from kvbus.core.topology.replication_factor import LOCAL_QUORUMS, needs_quorums
 from kvbus.errors import ConfigError
@@ -300,7 +301,7 @@ def _join_plan(configs: NodeFiles, nodes: Sequence[Node], *, has_fewer_nodes: bo
     contacts = [name for name, client in clients.items() if name not in (*names, *dead) and client not in new]
     if nodes[0].number:
         # A joining node waits for each address in turn, so consecutive ones should not fail together.
-        contacts.sort(key=lambda name: (name not in owners, clients[name].rpartition(":")[2]))
+        contacts.sort(key=lambda name: (name not in owners, split_address(clients[name])[1]))
     join_addresses = [clients[name] for name in contacts]
     shared = {name: table for name, table in existing.items() if name not in ("node", "listen", "cluster")}
     # The members compare these settings. A joining node gets the others of the section from the topology.

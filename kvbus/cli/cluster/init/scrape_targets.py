@@ -7,7 +7,7 @@ from typing import Any
 
 from kvbus.cli.cluster.init.machines import HTTP_PORT
 from kvbus.cli.cluster.init.node_files import read_node_files
-from kvbus.core.topology.addresses import is_wildcard
+from kvbus.core.addresses import is_wildcard, join_address, split_address
 from kvbus.local.folder import ClusterFolder
 
 
@@ -24,9 +24,9 @@ def scrape_targets(folder: Path) -> list[str]:
 
 def _http_address(config: Any) -> str:
     address = str(config.get("listen", {}).get("http", f"127.0.0.1:{HTTP_PORT}"))
-    if not is_wildcard(f"tcp://{address}"):
+    if not is_wildcard(address):
         return address
     node, members = config.get("node", {}), config.get("cluster", {}).get("initial_members", ())
     client_address = next((each["client"] for each in members if each["name"] == node.get("name")), "")
-    host = node.get("host") or client_address.removeprefix("tcp://").rpartition(":")[0] or node.get("name")
-    return f"{host}:{address.rpartition(':')[2]}"
+    host = node.get("host") or split_address(client_address)[0] or node.get("name")
+    return join_address(host, split_address(address)[1])
