@@ -22,7 +22,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum
-from kvbus.ports.mode import DataState, Mode, ReplicaState, data_state_of
+from kvbus.ports.mode import DataState, Mode, ReplicaState
 
 QUERY, REPORT = 0x36, 0x37
 """The frame kinds of a request for a report, and of the report."""
@@ -98,9 +98,9 @@ def _directory_report(
 
 def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:
     """Return this node's report."""
-    is_rebuilding = any(data_state_of(mode) is DataState.REBUILDING for mode in modes.values())
-    # At most one mode has Raft groups. A mode that does not inherit from the ``Mode`` protocol may lack the method.
-    states = [mode.replica_states() for mode in modes.values() if hasattr(mode, "replica_states")]
+    is_rebuilding = any(mode.data_state() is DataState.REBUILDING for mode in modes.values())
+    # At most one mode has Raft groups.
+    states = [mode.replica_states() for mode in modes.values()]
     return Report(epoch, is_rebuilding, {group: state for each in states for group, state in each.items()}, is_full)
 
 
@@ -292,6 +292,6 @@ def _unsafe_removal_error(
     return BadRequest(
         f"the remaining members may lack acknowledged writes, because the replicas on "
         f"{names(outnumbered | unverified)} are not known to be complete; {stop_first}start every other member that "
-        "still has its data, upgrade those on an earlier version, and remove one member at a time when they are ready. "
+        "still has its data, and remove one member at a time when they are ready. "
         "To continue without such writes: --force"
     )

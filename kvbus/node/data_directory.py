@@ -117,14 +117,15 @@ class DataDirectory:
         if is_readdressed:
             self.paxos_state = PaxosState(document=self.topology.state, voter=self.paxos_state.voter)
         if document is not None and (restored := with_cp_modes(document, self.identity.modes)) is not document:
-            # ``paxos_state`` retains the agreed document with the wrong modes, so that the node proposes a corrected
-            # document.
             log(
                 "keyspace_mode_restored",
                 {"keyspaces": [k.name for k in restored.keyspaces if k not in document.keyspaces]},
             )
             self.config = config.with_topology(restored)
             self.topology.update(restored)
+            self.paxos_state = replace(self.paxos_state, document=restored)
+        if (accepted := self.paxos_state.value) is not None:
+            self.paxos_state = replace(self.paxos_state, value=with_cp_modes(accepted, self.identity.modes))
         self._reserved_space.reserve_for(self.paxos_state.document)
         if voter and not self.identity.copy_of:
             self.paxos_state = replace(self.paxos_state, voter=voter)
@@ -302,7 +303,7 @@ class DataDirectory:
             return
         self._save_lease(assembly)
         # A mode that does not inherit from the ``Mode`` protocol may have no such method.
-        states = {name: getattr(mode, "shutdown_state", bytes)() for name, mode in assembly.node.modes.items()}
+        states = {name: mode.shutdown_state() for name, mode in assembly.node.modes.items()}
         try:
             save_states(self._disk, self.identity, assembly.node.engine, states)
         except OSError as error:

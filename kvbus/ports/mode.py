@@ -209,7 +209,7 @@ class DataState(Enum):
 
 
 class Mode(Protocol):
-    """A consistency mode on one node. A mode that inherits from this class gets the default implementations."""
+    """A consistency mode on one node. Every mode inherits from this class, which has default implementations."""
 
     @property
     def token_name(self) -> str:
@@ -340,8 +340,8 @@ class Mode(Protocol):
     def data_state(self) -> DataState:
         """Return the state of this node's replicas.
 
-        The default supports modes that predate this method. It is ``REBUILDING`` while :meth:`status` reports
-        ``filling``, ``INCOMPLETE`` while it reports ``learners``, and otherwise ``CURRENT``.
+        The default is ``REBUILDING`` while :meth:`status` reports ``filling``, ``INCOMPLETE`` while it reports
+        ``learners``, and otherwise ``CURRENT``.
         """
         status = self.status()
         if status.get("filling"):
@@ -355,11 +355,6 @@ class Mode(Protocol):
         ``learners`` counts the Raft groups in which this node has lost its voting record or its data.
         """
         return {"pending_operations": self.pending()}
-
-
-def data_state_of(mode: Mode) -> DataState:
-    """Return ``mode.data_state()``, or its default if the mode does not inherit from :class:`Mode` and lacks it."""
-    return getattr(type(mode), "data_state", Mode.data_state)(mode)
 
 
 class ModePlugin(Protocol):

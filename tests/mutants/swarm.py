@@ -138,7 +138,7 @@ def clock_is_trusted() -> None:
 
     replace_method(ClusterClock, "read", read)
     replace_method(ClusterClock, "_step_to", lambda *arguments: None)
-    replace_method(ClusterClock, "_agree_on_time", lambda self, now: setattr(self, "_has_agreed_time", True))
+    replace_method(ClusterClock, "_agree_on_time", lambda self, now: setattr(self, "is_confirmed", True))
 
 
 MUTANTS = [

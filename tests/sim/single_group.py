@@ -11,7 +11,7 @@ from tests.sim.bench import Bench
 
 def one_group(nodes: int = 3) -> tuple[Bench, list[int]]:
     """Return a cluster and a list of its nodes that starts with the leader."""
-    world = Bench(nodes, replicas=nodes, plugin=mode_plugin("cp"), partitions=2, features=("txn", "incr"))
+    world = Bench(nodes, replicas=nodes, plugin=mode_plugin("cp"), partitions=2)
     world.time.run(5)
     assert world.ask(0, "put", key=b"k", value=b"old")["ok"]
     world.time.run(1)

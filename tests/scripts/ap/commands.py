@@ -5,7 +5,6 @@ and its context. Dots are shown without their version epoch. The output shows pe
 """
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES, partition_of_key
-from kvbus.core.topology.features import RANGE_REPAIR
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames as repair_frames
@@ -31,7 +30,7 @@ class Commands:
 
     def cluster(self, size):
         """Start nodes with N = 3 and R = W = 2."""
-        self._bench = Bench(int(size), partitions=4, features=(RANGE_REPAIR,))
+        self._bench = Bench(int(size), partitions=4)
         self._bench.network.delay_seconds = (DELAY_SECONDS, DELAY_SECONDS)
         self._bench.network.tap = self._show_frames
         self.wait(1)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvbus.core.topology.features import RANGE_REPAIR
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus_modes.ap import frames
@@ -79,7 +78,7 @@ def test_one_changed_key_causes_little_traffic_and_equal_replicas_are_not_rescan
 
 def test_comparison_of_a_small_partition_sends_no_large_frame():
     """On a narrow link, the requests behind such a frame would wait for it."""
-    world, sizes = Bench(3, partitions=4, features=(RANGE_REPAIR,)), []
+    world, sizes = Bench(3, partitions=4), []
     fill(world, 100)
     world.network.silence(2, 0, 1)
     world.ask(0, "put", key=b"k000007", value=b"new")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvbus.core import pacing
-from kvbus.core.topology.features import EMPTY_PARTITIONS, FEATURES
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryReadFile
 from kvbus.sim.network import BadLine
@@ -124,10 +123,7 @@ def test_isolated_fallback_node_does_not_resurrect_a_value() -> None:
     assert sum(stored(world).values()) == 0
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_reachable_fallback_node_blocks_the_collection_of_a_key_that_it_holds(is_older, monkeypatch) -> None:
-    if is_older:
-        monkeypatch.delitem(FEATURES, EMPTY_PARTITIONS)
+def test_reachable_fallback_node_blocks_the_collection_of_a_key_that_it_holds(monkeypatch) -> None:
     world = started(5)
     first, second, third = world.owners("default", b"k")
     fallback, other = (name for name in world.names if name not in (first, second, third))
@@ -146,18 +142,15 @@ def test_reachable_fallback_node_blocks_the_collection_of_a_key_that_it_holds(is
     assert sum(stored(world).values()) == 0
 
 
-@pytest.mark.parametrize(("is_older", "receivers"), [(False, 2), (True, 4)])
-def test_only_owners_and_older_members_receive_a_key(is_older, receivers, monkeypatch) -> None:
-    if is_older:
-        monkeypatch.delitem(FEATURES, EMPTY_PARTITIONS)
+def test_only_owners_receive_a_key(monkeypatch) -> None:
     frames, handle = [], TombstoneCollector.handle_request
     monkeypatch.setattr(TombstoneCollector, "handle_request", lambda *given: frames.append(given[3]) or handle(*given))
     world = started(5)
     write_expired(world, 100, b"expired")
     world.timeline.run(3 * GRACE_SECONDS)
     assert sum(stored(world).values()) == 0
-    # A receiver sees each key in two COLLECT frames and one PURGE.
-    assert sum(frame.count(b"expired") for frame in frames) == 3 * receivers * 100
+    # Each of the two other owners sees each key in two COLLECT frames and one PURGE.
+    assert sum(frame.count(b"expired") for frame in frames) == 3 * 2 * 100
 
 
 def test_collection_finishes_during_continuous_anti_entropy() -> None:

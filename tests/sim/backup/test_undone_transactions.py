@@ -109,7 +109,7 @@ def test_repeated_request_and_unknown_keyspace_change_nothing():
 
 
 def test_restore_beside_an_old_member_warns_and_starts_no_feature(monkeypatch):
-    run_old_version(monkeypatch, "n3", features=("backup", "rev_base", "txn", "placement"))
+    run_old_version(monkeypatch, "n3")
     world = shop(3)
     saved = SavedKeyspace(world)
     pay(world.client(), "anna")

@@ -5,7 +5,6 @@ import pytest
 from kvbus.core.topology import changes
 from kvbus.sim.world import World
 from tests.sim.node_requests import ask, refusal
-from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for
 from tests.sim.worlds import settled_world
 
@@ -57,8 +56,7 @@ def test_a_leave_that_waits_for_a_member_that_is_down_can_be_cancelled():
     assert (world.leaving(), world.is_rebalancing()) == ([], False)
 
 
-def test_cancel_is_refused_when_it_cannot_work(monkeypatch):
-    run_old_version(monkeypatch, "n3")
+def test_cancel_is_refused_when_it_cannot_work():
     world = settled_world(5, seed=1, partitions=4)
     leave(world, "n5")
     finish(world)
@@ -69,7 +67,6 @@ def test_cancel_is_refused_when_it_cannot_work(monkeypatch):
         ({"name": "n9"}, "bad_request", "no member is called 'n9'"),
         ({"name": "n2", "lost": True}, "bad_request", "omit lost and force"),
         ({"name": "n2", "cancel": 1}, "bad_request", "cancel must be true or false"),
-        ({"name": "n2"}, "unsupported", "upgrade kvbus on n3"),
     ]:
         found = refusal(ask(world, "n1", "admin.leave", **{"cancel": True, **fields}))
         assert found[0] == code

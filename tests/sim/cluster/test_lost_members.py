@@ -9,6 +9,7 @@ import pytest
 
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology.features import FEATURES
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim.membership import KEYS, SPACES, changed_before, end_moves, missing, world_of, write
@@ -163,7 +164,18 @@ def test_data_centre_keeps_at_least_as_many_nodes_as_replicas() -> None:
     assert "3 replicas" in refusal(ask(world, "n1", "admin.leave", name="n4"))[1]
     world.kill("n4")
     world.timeline.run(3)
-    moved = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", dc="east")
+    moved = ask(
+        world,
+        "n1",
+        "admin.join",
+        name="n4",
+        client="c",
+        peer="p",
+        gossip="g",
+        voter="v",
+        features=[*FEATURES],
+        dc="east",
+    )
     assert 'dc = "west"' in refusal(moved)[1]
 
 
@@ -269,11 +281,22 @@ def test_decommissioned_node_replies_to_all_in_flight_requests(keyspace: str) ->
     [
         ({"cluster": "staging"}, "[cluster] name"),
         ({"leader_dc": "east"}, "omit leader_dc"),
-        ({"keyspaces": {"default": "ap"}}, '[keyspaces.agreed] mode = "cp"'),
+        ({"keyspaces": {"default": "ap"}}, '[keyspaces.agreed] is missing on n4 but has mode = "cp"'),
     ],
 )
 def test_node_with_incompatible_configuration_cannot_join(fields: dict[str, object], fix: str) -> None:
     world = world_of(3, 1)
-    reply = ask(world, "n1", "admin.join", name="n4", client="c", peer="p", gossip="g", voter="v", **fields)
+    reply = ask(
+        world,
+        "n1",
+        "admin.join",
+        name="n4",
+        client="c",
+        peer="p",
+        gossip="g",
+        voter="v",
+        features=[*FEATURES],
+        **fields,
+    )
     assert fix in refusal(reply)[1]
     assert world.members() == ["n1", "n2", "n3"]

@@ -12,7 +12,6 @@ from kvbus.errors import BadRequest
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim.node_requests import ask, refusal
-from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for
 
 
@@ -104,8 +103,7 @@ def test_a_data_centre_is_named_and_then_filled_by_joining_nodes(mode):
     assert_replicas_have(world, VALUES)
 
 
-def test_invalid_requests_and_old_members_are_refused(monkeypatch):
-    run_old_version(monkeypatch, "n3")
+def test_invalid_requests_are_refused():
     world = cluster("cp", 4)
     for replicas, code, message in [
         (2, "bad_request", "cannot be lowered; copy the data into a new cluster"),
@@ -113,7 +111,6 @@ def test_invalid_requests_and_old_members_are_refused(monkeypatch):
         ({"dc1": 2, "west": 3}, "bad_request", "include dc1=3 or more"),
         ({"dc1": 3, "": 1}, "bad_request", "invalid data centre name"),
         *((each, "bad_request", "a positive number") for each in (0, 256, True, "5", None, {}, {"dc1": 3, "a": 0})),
-        (4, "unsupported", "upgrade kvbus on n3"),
     ]:
         found = refusal(ask(world, "n1", "admin.replicas", replicas=replicas))
         assert found[0] == code

@@ -5,8 +5,8 @@ from copy import deepcopy
 
 import pytest
 
+from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.topology import features
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import KEYS, end_moves
 from tests.sim.node_requests import ask, order, refusal
@@ -84,8 +84,8 @@ def test_voters_and_the_learners_of_an_earlier_release_form_one_group(monkeypatc
 
 @pytest.mark.parametrize("is_restored", [False, True], ids=["emptied", "restored"])
 def test_directory_from_before_the_keyspace_does_not_vote_a_write_away(is_restored, monkeypatch):
-    # Peers of earlier versions remember no positions, so they cannot reveal the rollback.
-    monkeypatch.delitem(features.FEATURES, features.POSITIONS)
+    # The peers miss the reports in n2's gossip, so they cannot reveal the rollback.
+    monkeypatch.setattr(RollbackDetector, "record_report", lambda *_: None)
     world = settled_world(3, seed=1, partitions=1)
     order(world, "n1", "keyspace", name="first")
     world.timeline.run(1)

@@ -7,7 +7,6 @@ from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import prefix_tag, tag_of
 from tests.sim.node_requests import ask, refusal
-from tests.sim.old_members import run_old_version
 from tests.sim.worlds import settled_world
 
 TAGS = {
@@ -42,16 +41,9 @@ def test_client_and_node_compute_the_same_partition(mode, placement):
     assert len({world.partition_of("shop", key) for key in (b"{anna}/cart", b"cart/{anna}", b"anna")}) == 1
 
 
-def test_placement_needs_every_member_and_is_permanent(monkeypatch):
-    old = run_old_version(monkeypatch, "n3")
+def test_placement_is_permanent():
     world = settled_world(3, seed=1, partitions=4)
     assert ask(world, "n1", "admin.keyspace", name="plain", placement="keys")["ok"]
-    assert refusal(ask(world, "n1", "admin.keyspace", name="shop", placement="tags"))[1].endswith("upgrade kvbus on n3")
-    world.kill("n3")
-    assert refusal(ask(world, "n1", "admin.keyspace", name="shop", placement="tags"))[1].endswith("force-remove n3")
-    old.clear()
-    world.start("n3")
-    world.timeline.run(5)
     assert ask(world, "n1", "admin.keyspace", name="shop", placement="tags")["ok"]
     assert ask(world, "n1", "admin.keyspace", name="shop", r=1)["ok"]
     assert ask(world, "n1", "topology")["placements"] == {"shop": "tags"}

@@ -18,7 +18,6 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.local.launch import StartError
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import wait_for
 from tests.sim.switches import VALUES, cluster, served
 from tests.unit.cli.invocation import kvbus
@@ -122,9 +121,10 @@ def test_the_plan_of_a_switch_to_siblings_names_the_caches(monkeypatch, tmp_path
     assert ("The cache backends and the Redis gateway refuse" in plan) is is_refused
 
 
-def test_a_switch_that_an_old_member_prevents_stops_the_whole_plan(monkeypatch, file):
-    run_old_version(monkeypatch, "n3", features=("backup", "typed", "value_bytes"))
+def test_a_switch_that_a_stopped_member_prevents_stops_the_whole_plan(monkeypatch, file):
     world = connect_commands(monkeypatch, cluster("ap"))
+    world.kill("n3")
+    world.timeline.run(5)
     assert "n3" in kvbus("keyspace", "apply", file, "--yes", code=1)
     assert epoch(world) == 1
 

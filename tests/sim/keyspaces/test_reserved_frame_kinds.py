@@ -4,6 +4,7 @@ import pytest
 
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.keyspace import Keyspace
+from kvbus.errors import ConfigError
 from kvbus.node import assembly
 from kvbus.plugins import capabilities_of, mode_plugin
 from tests.conformance import example_mode
@@ -30,19 +31,7 @@ def test_a_mode_with_reserved_frame_kinds_cannot_be_added(monkeypatch, first_kin
     assert "0x30 to 0x3f" in message
 
 
-def test_a_configured_mode_keeps_the_frame_kinds_of_the_watch_relay(monkeypatch, caplog):
-    keyspaces = {"default": Keyspace(name="default", mode="ap"), "mine": Keyspace(name="mine", mode="primary")}
-    world = cluster(monkeypatch, 0x3E, keyspaces=keyspaces)
-    for name in world.names:
-        assert ask(world, name, "put", ks="mine", key=b"k", value=b"v")["ok"]
-    code, message = refusal(ask(world, "n1", "watch", member="n2"))
-    assert code == "unsupported"
-    assert "frame_kinds" in message
-    assert "mode primary uses reserved peer frame kinds" in caplog.text
-
-
-def test_a_configured_mode_keeps_the_frame_kinds_of_slow_links(monkeypatch, caplog):
-    world = cluster(monkeypatch, 0x38, keyspaces={"default": Keyspace(name="default", mode="primary")})
-    for name in world.names:
-        assert ask(world, name, "put", key=b"k", value=b"v")["ok"]
-    assert "so this node uses no fragments" in caplog.text
+@pytest.mark.parametrize("first_kind", [0x38, 0x3E])
+def test_a_configured_mode_with_reserved_frame_kinds_does_not_start(monkeypatch, first_kind):
+    with pytest.raises(ConfigError, match=r"mode primary uses reserved peer frame kinds .*; change its frame_kinds"):
+        cluster(monkeypatch, first_kind, keyspaces={"default": Keyspace(name="default", mode="primary")})

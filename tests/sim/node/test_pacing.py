@@ -48,7 +48,7 @@ def move_seconds(mode, *, is_busy=False, share=1.0):
     world = loaded(mode, 4, share)
     owners = world.owners("default", b"any")
     world.change_members("admin.leave", {"name": owners[0]})
-    world.timeline.run(5, until=world.is_moving)
+    world.timeline.run(5, until=world.is_rebalancing)
     return seconds_until(world, lambda: not world.is_rebalancing(), owners * is_busy)
 
 

@@ -5,8 +5,8 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
+from tests.sim.long_receipts import long_receipts
 from tests.sim.membership import end_moves
-from tests.sim.old_members import run_old_version
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebuilds import wait_until_ready
 from tests.sim.restarts import start_with
@@ -74,12 +74,11 @@ def restart(world, name, *, is_emptied=False):
     world.timeline.run(5)
 
 
-def test_receipts_get_short_keys_after_an_upgrade_and_the_earlier_ones_still_count(monkeypatch):
-    old = run_old_version(monkeypatch, "n3", features=("incr",))
+def test_stored_long_receipts_still_count_and_new_ones_get_short_keys():
     world = three_nodes()
-    assert count(world, b"a") == [1]
+    with long_receipts():
+        assert count(world, b"a") == [1]
     assert receipt_key_lengths(world, "n3") == [LONG]
-    old.clear()
     restart(world, "n3")
     assert count(world, b"a", b"b", b"b") == [1, 2, 2]
     assert receipt_key_lengths(world, "n3") == [SHORT, LONG]
@@ -89,16 +88,14 @@ def test_receipts_get_short_keys_after_an_upgrade_and_the_earlier_ones_still_cou
     assert receipt_key_lengths(world, "n3") == []
 
 
-@pytest.mark.parametrize("is_downgraded", [False, True])
-def test_a_snapshot_carries_the_receipts_in_a_form_that_its_receiver_knows(monkeypatch, is_downgraded):
+def test_a_snapshot_carries_the_receipts_of_both_forms(monkeypatch):
     limit_logs(monkeypatch, 100)
-    old = run_old_version(monkeypatch, features=("incr",))
     world = three_nodes()
-    count(world, b"a", b"b", b"c")
-    if is_downgraded:
-        old.add("n3")
+    with long_receipts():
+        count(world, b"a")
+    count(world, b"b", b"c")
     restart(world, "n3", is_emptied=True)
-    assert receipt_key_lengths(world, "n3") == [LONG if is_downgraded else SHORT] * 3
+    assert receipt_key_lengths(world, "n3") == [SHORT, SHORT, LONG]
     for name in ("n1", "n2"):
         restart(world, name, is_emptied=True)
     assert count(world, b"a", b"b", b"c", b"d") == [1, 2, 3, 4]

@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace
+from kvbus.core.topology.features import FEATURES
 from kvbus.errors import BadRequest, ConfigError
 from kvbus.torture.workloads.watcher import Watcher
 from kvbus.transfer.dump_info import Dumps, with_dump_info
@@ -139,9 +140,9 @@ def test_a_dump_records_the_placement():
 def test_the_configured_placement_is_agreed_and_cannot_change_under_data():
     world = cluster("ap", "tags")
     world.client().put(b"k", b"v")
-    joining = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v"}
+    joining = {"name": "n4", "client": "c", "peer": "p", "gossip": "g", "voter": "v", "features": [*FEATURES]}
     reply = ask(world, "n1", "admin.join", **joining, keyspaces={"default": "ap", "plain": "ap"})
-    assert 'mode = "ap" placement = "tags"' in refusal(reply)[1]
+    assert 'mode = "ap", placement = "tags" on the members' in refusal(reply)[1]
     world.kill("n1")
     process = world.processes["n1"]
     before = process.config

@@ -11,7 +11,6 @@ from kvbus.sim.process import Process
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.versions.record import decode_record
 from tests.sim.node_requests import ask, refusal
-from tests.sim.old_members import run_old_version
 from tests.sim.restarts import restart, start_with
 from tests.sim.tombstones import GRACE_SECONDS, stored
 from tests.sim.worlds import settled_world
@@ -159,18 +158,12 @@ def test_replica_that_rejects_a_key_counts_for_no_operation_on_that_key(monkeypa
     assert all(ticket.result().degraded == (key == "bad") for key, ticket in tickets)
 
 
-def test_typed_needs_every_member_and_is_permanent(monkeypatch):
-    old = run_old_version(monkeypatch, "n3")
+def test_typed_is_permanent():
     world = settled_world(3, seed=1, partitions=4)
 
     def change(**fields):
         return ask(world, "n1", "admin.keyspace", **fields)
 
-    assert refusal(change(name="shop", typed=True))[1].endswith("upgrade kvbus on n3")
-    world.kill("n3")
-    old.clear()
-    world.start("n3")
-    world.timeline.run(5)
     assert change(name="shop", typed=True)["ok"]
     assert change(name="shop", r=1)["ok"]
     assert "permanent" in refusal(change(name="shop", typed=False))[1]

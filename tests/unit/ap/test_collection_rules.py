@@ -6,7 +6,6 @@ import pytest
 
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus.core.tick import Effects
-from kvbus.core.topology.features import EMPTY_PARTITIONS
 from kvbus.errors import CorruptionError
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.ap import frames as ap_frames
@@ -23,7 +22,7 @@ class Cluster(Bench):
     """Nodes whose owners of ``KEY`` all have its tombstone. ``sent`` lists the frames of the AP mode since then."""
 
     def __init__(self, size=3, age_seconds=GRACE_SECONDS + 1):
-        super().__init__(size, partitions=1, features=(EMPTY_PARTITIONS,))
+        super().__init__(size, partitions=1)
         self.time.run(1.0)
         self.first, self.second, self.third = self.owners(KEY)
         self.ask(self.first, "put", key=KEY, value=b"old", w=3)

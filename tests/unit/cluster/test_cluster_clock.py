@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvbus.cluster.clock import ClusterClock
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology.features import CLUSTER_TIME
 from kvbus.sim.world import World
 
 TRUE_MS, WRONG_MS = 1_770_000_000_000, 1_800_000_000_000
@@ -17,7 +16,7 @@ def test_newly_confirmed_node_corrects_its_peers_before_it_can_forward_a_write()
         links = Links(me, 3)
         for peer in {0, 1, 2} - {me}:
             links.set(peer, True)
-        clocks.append(ClusterClock(world.topology, links, {name: [CLUSTER_TIME] for name in world.names}))
+        clocks.append(ClusterClock(world.topology, links, world.names))
 
     def step(me, sender=0, frames=()):
         tick, out = Tick(1.0, WRONG_MS if me == 2 else TRUE_MS), Effects()

@@ -106,13 +106,13 @@ def test_a_list_is_refused_as_a_whole(remove, name, message):
 @pytest.mark.parametrize("raft_groups", [8, 32, 128])
 def test_preferred_leaders_are_spread_over_machines_and_nodes(machines, raft_groups):
     topology = created(machines, 8, raft_groups)
-    leaders, earlier = (
+    leaders, without_racks = (
         Counter(row[0] for row in rows[:: 128 // raft_groups])
-        for rows in (topology.raft_owners, topology.earlier_raft_owners)
+        for rows in (topology.raft_owners, topology._in_leader_order(by_rack=False))
     )
     by_machine = [sum(n for node, n in leaders.items() if topology.members[node].rack == rack) for rack in machines]
     assert max(by_machine) - min(by_machine) <= 1
-    assert max(leaders.values()) <= max(earlier.values())
+    assert max(leaders.values()) <= max(without_racks.values())
 
 
 @pytest.mark.parametrize("machines", ["abc", "abcd"])

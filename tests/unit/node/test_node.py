@@ -13,8 +13,10 @@ from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.request import DEFAULT_OPTIONS, Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import NodeIndex
+from kvbus.errors import ConfigError
 from kvbus.node.machine import Node
-from kvbus.ports.mode import DataState, data_state_of
+from kvbus.ports.mode import DataState
+from tests.conformance.example_mode import PrimaryPlugin
 from tests.unit.node.bare_node import node
 
 ORIGIN = ClientOrigin(b"client", False)
@@ -172,9 +174,17 @@ def test_every_mode_is_notified_of_a_silent_peer(monkeypatch: pytest.MonkeyPatch
     ("status", "state"),
     [({}, DataState.CURRENT), ({"filling": 1}, DataState.REBUILDING), ({"learners": 2}, DataState.INCOMPLETE)],
 )
-def test_mode_that_predates_data_state_reports_it_through_its_status(status: dict[str, int], state: DataState) -> None:
+def test_mode_without_its_own_data_state_reports_it_through_its_status(
+    status: dict[str, int], state: DataState
+) -> None:
     machine = node("primary")
     mode: Any = machine.modes["primary"]
     mode.status = lambda: status
-    assert data_state_of(mode) is state
+    assert mode.data_state() is state
     assert machine.lacks_data() == bool(status)
+
+
+def test_mode_that_does_not_inherit_from_mode_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PrimaryPlugin, "create", lambda self, context: object())
+    with pytest.raises(ConfigError, match=r"mode primary does not inherit from kvbus\.ports\.Mode"):
+        node("primary")

@@ -82,14 +82,3 @@ def test_a_diverged_node_reports_the_epoch_of_its_last_vote(monkeypatch):
     sender.poll(0.1)
     sender.report_events(tick)
     assert (tick.diverged_peers, sender._handshake.last_vote_epochs) == (0b10, {1: 1 << 40})
-
-
-def test_a_node_that_announces_no_fragments_leaves_their_frame_kind_to_a_mode(monkeypatch):
-    monkeypatch.setattr("kvbus.runtime.transport.peer_port.has_message", lambda socket: bool(socket.inbox))
-    router, tick = Socket(), Tick(0.0, 0)
-    router.far = Socket()
-    port = open_port("n1", topology("n1", "n2"), router, features=())
-    port.sockets[1] = Mock()
-    router.inbox += [b"routing id", replace(OWN, name="n2").encode(), b"routing id", b"\x38 request"]
-    port.receive(tick.frames)
-    assert tick.frames == [(1, b"\x38 request")]
