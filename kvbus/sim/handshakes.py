@@ -8,7 +8,7 @@ from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex
 from kvbus.sim.process import Process
 from kvbus.wire.handshake import Refusal
-from kvbus.wire.peer_frames import Hello
+from kvbus.wire.hello import Hello
 
 
 class PeerHandshakes:

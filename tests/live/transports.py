@@ -17,7 +17,8 @@ from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, Network
 from kvbus.system.dns import Resolve, resolve
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.handshake import Handshake
-from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello
+from kvbus.wire.hello import Hello
+from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 

@@ -16,7 +16,8 @@ from kvbus import Client, TypedValue
 from kvbus.cluster.paxos import DOCUMENT
 from kvbus.gateway.settings import Address
 from kvbus.wire.cbor import ARRAY, head
-from kvbus.wire.peer_frames import MAX_FRAME_BYTES, OUTDATED, PEER_PROTOCOL_VERSION, REFUSED, Hello
+from kvbus.wire.hello import Hello
+from kvbus.wire.peer_frames import MAX_FRAME_BYTES, OUTDATED, PEER_PROTOCOL_VERSION, REFUSED
 from tests.live.http_gateway import Http
 from tests.live.local_cluster import local_cluster
 from tests.live.processes import children, cpu_seconds, peak_mib

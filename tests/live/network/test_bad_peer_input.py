@@ -19,7 +19,8 @@ from kvbus.core.columns import pack_column
 from kvbus.core.placement.ring import key_hash
 from kvbus.core.topology.features import FEATURES
 from kvbus.core.types import Epoch
-from kvbus.wire.peer_frames import MAX_FRAME_BYTES, MAX_FRAMES, PEER_PROTOCOL_VERSION, Hello, pack_head
+from kvbus.wire.hello import Hello
+from kvbus.wire.peer_frames import MAX_FRAME_BYTES, MAX_FRAMES, PEER_PROTOCOL_VERSION, pack_head
 from kvbus_modes.ap.versions.siblings import EPOCH_BITS
 from tests.live.local_cluster import LocalCluster
 from tests.live.polling import poll

@@ -24,7 +24,8 @@ from kvbus.runtime.transport.gossip_port import GossipPort, Subscription
 from kvbus.runtime.transport.zmq_transport import Addresses, ZmqTransport
 from kvbus.system.dns import Resolver
 from kvbus.wire.cbor import decode_map, dumps
-from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION, Hello, encode_welcome
+from kvbus.wire.hello import Hello, encode_welcome
+from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION
 from tests.live.polling import poll
 from tests.live.processes import status_bytes
 from tests.live.transports import loopback_topology, open_transport
