@@ -15,7 +15,7 @@
         ├── RequestTimeout              cause; never definite
         ├── PossiblyUndone              never definite
         ├── Conflict                    TxnConflict is its subclass for transactions (kvbus.client)
-        ├── SessionExpired, TooManySiblings, QuotaExceeded, StaleEpoch
+        ├── TooManySiblings, QuotaExceeded, StaleEpoch
         ├── Overloaded                  retry_after_ms
         ├── ReadOnly, Corrupt, ShuttingDown, Internal
         └── Unreachable                 the request was not sent to any node (kvbus.client)
@@ -191,12 +191,6 @@ class PossiblyUndone(ClientError):
 
     code = "possibly_undone"
     definite_by_default = False
-
-
-class SessionExpired(ClientError):
-    """The session is unknown or its sequence number is below the window."""
-
-    code = "session_expired"
 
 
 class TooManySiblings(ClientError):

@@ -9,12 +9,20 @@ from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.handshake import HELLO_ID
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine, Send
+from kvbus.core.operations import AWAIT_LINKS, AWAIT_STOP
 from kvbus.core.placement.ring import key_hash
 from kvbus.errors import ClientError
 from kvbus.wire.cbor import decode_map, dumps
 
 A, B, C = "tcp://a:1", "tcp://b:1", "tcp://c:1"
 NODES = (A, B, C)
+
+
+class QuietMachine(ClientMachine):
+    """A machine whose ``flush`` omits the standing requests for a node's stop and for its links."""
+
+    def flush(self, now: float) -> list[Send]:
+        return [send for send in super().flush(now) if body(send)["op"] not in (AWAIT_STOP, AWAIT_LINKS)]
 
 
 def put(key: bytes, value: bytes = b"v", ctx: bytes | None = None, deadline_ms: int = 5000) -> Operation:
@@ -69,7 +77,7 @@ def introduced(
     owners: Sequence[Sequence[int]] = ((0, 1, 2),), *, packing: bool = True, node_offset: int = 0
 ) -> ClientMachine:
     """Return a machine that has the topology and is connected to all nodes."""
-    machine = ClientMachine([A], packing=packing, node_offset=node_offset)
+    machine = QuietMachine([A], packing=packing, node_offset=node_offset)
     up(machine, A)
     for send in machine.flush(0.0):
         answer(machine, send, **topology(owners))
@@ -79,7 +87,7 @@ def introduced(
 
 def direct(*addresses: str) -> ClientMachine:
     """Return a machine that uses direct routing and is connected to all nodes."""
-    machine = ClientMachine(addresses, routing="direct")
+    machine = QuietMachine(addresses, routing="direct")
     up(machine, *addresses)
     return machine
 

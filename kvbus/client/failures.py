@@ -41,15 +41,12 @@ class InvalidValue(KvbusError, ValueError):
 
 
 class Unreachable(ClientError):
-    """The request was not sent before its deadline, because no node was reachable.
-
-    If too many requests were queued before it, the error is also an ``Overloaded``, and has that class's ``code``.
-    """
+    """The request was not sent before its deadline, because no node was reachable."""
 
     code = "unreachable"
 
 
-class ClientOverloaded(Overloaded, Unreachable):
+class ClientOverloaded(Overloaded):
     """The request was not sent, because it waited too long behind the client's earlier requests."""
 
 

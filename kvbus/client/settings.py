@@ -15,9 +15,6 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 
 Routing = Literal["topology", "direct"]
 
-_ALWAYS_PASSED = ("keyspace", "deadline_ms", "routing", "packing", "expected", "key")
-"""The constructor of a subclass must accept these arguments. It may be older than the other options."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class ClientSettings:
@@ -45,5 +42,4 @@ class ClientSettings:
 
     def arguments(self) -> dict[str, Any]:
         """Return the keyword arguments that open a client with these settings."""
-        defaults = vars(ClientSettings())
-        return {name: each for name, each in vars(self).items() if name in _ALWAYS_PASSED or each != defaults[name]}
+        return dict(vars(self))

@@ -10,6 +10,7 @@ from time import monotonic, sleep
 from typing import TypeVar
 
 from kvbus.client import Client, Unreachable
+from kvbus.client.failures import ClientOverloaded
 from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.errors import (
     ClientError,
@@ -38,6 +39,7 @@ OUTAGES = (
 """The errors that may end without any change to the request."""
 FAILOVER_SECONDS = 60.0
 _PAUSE_SECONDS = 0.1
+_NO_RESPONSE = (Unreachable, RequestTimeout, ClientOverloaded)
 _PROBE_KEY = "cache probe"
 
 Result = TypeVar("Result")
@@ -89,7 +91,7 @@ class CircuitBreaker:
             return call()
         except OUTAGES as error:
             logger.warning("the cache is unavailable, so reads miss and writes are dropped: %s", error)
-            if isinstance(error, Unreachable | RequestTimeout) and not self._is_open():
+            if isinstance(error, _NO_RESPONSE) and not self._is_open():
                 self._is_open = self._start_probe()
             return fallback
 
@@ -108,7 +110,7 @@ class CircuitBreaker:
         # A closed client raises RuntimeError. The next call reports that, and any error from the cluster.
         with suppress(RuntimeError, ClientError):
             while True:
-                with suppress(Unreachable, RequestTimeout):
+                with suppress(*_NO_RESPONSE):
                     self._client.exists(_PROBE_KEY)
                     break
                 sleep(_PAUSE_SECONDS)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from copy import copy
 
 from kvbus.client.api.operation import Operation
-from kvbus.client.failures import Unreachable
+from kvbus.client.failures import ClientOverloaded, Unreachable
 from kvbus.core.operations import WRITES
 from kvbus.errors import ClientError, RequestTimeout
 
@@ -40,7 +40,7 @@ def raise_batch_error(operations: Sequence[Operation], raise_on_error: bool | No
 
 def is_unreachable(chunk: Sequence[Operation]) -> bool:
     """Return whether all operations of a completed chunk timed out or found no node."""
-    return all(isinstance(operation.outcome, Unreachable | RequestTimeout) for operation in chunk)
+    return all(isinstance(operation.outcome, Unreachable | RequestTimeout | ClientOverloaded) for operation in chunk)
 
 
 def abort_if_unreachable(operations: Sequence[Operation], begin: int, end: int) -> bool:

@@ -21,7 +21,7 @@ from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import raise_batch_error
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.lock_waiters import WaitQueues, Wakeup
-from kvbus.client.api.modify import Absent, Check, Merge, Modification, Removal, keep_value
+from kvbus.client.api.modify import Absent, Check, Merge, Modification, Removal
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
     DELETE_OPTIONS,
@@ -37,9 +37,12 @@ from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, Op
 from kvbus.client.api.scan import Scan
 from kvbus.client.failures import Siblings
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, revised_entry
-from kvbus.errors import ClientError, Conflict, UnknownOp, Unsupported, WrongType
+from kvbus.errors import ClientError, Conflict, Unsupported, WrongType
 
 T = TypeVar("T")
+
+_QUEUE_SHARE = 9 / 10
+"""The maximum wait for earlier calls, as a fraction of the deadline. The rest must cover a read and a write."""
 
 
 class Pause(NamedTuple):
@@ -142,18 +145,22 @@ def with_revisions(caller: Caller, entries: list[ScanEntry], options: CallerOpti
 
 def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> Procedure[PutReply]:
     modification = Modification(caller.defaults, key, merge, options, caller.random)
-    yield from _wait_for_turn(modification)
     return (yield from _read_and_write(caller, modification))
 
 
-def _wait_for_turn(modification: Modification) -> Procedure[float]:
+def _wait_for_turn(call: str, key_id: tuple[str, bytes], deadline_ms: int) -> Procedure[float]:
     """Wait for the client's earlier calls on the key, and return the seconds that this took."""
-    waited: float | None = yield Turn(modification.key_id, modification.max_queue_seconds)
-    modification.begin(waited is not None, waited or 0.0)
-    return waited or 0.0
+    waited: float | None = yield Turn(key_id, deadline_ms / 1000 * _QUEUE_SHARE)
+    if waited is None:
+        raise Conflict(
+            f"earlier calls of {call} on this key through the same client used up the deadline, and nothing"
+            " was written; give it a longer deadline_ms, or change more in one call"
+        )
+    return waited
 
 
 def _read_and_write(caller: Caller, modification: Modification) -> Procedure[PutReply]:
+    modification.begin((yield from _wait_for_turn(modification.call, modification.key_id, modification.deadline_ms)))
     keyspace, key = modification.key_id
     own_writes = OwnWrites(caller, keyspace, [key])
     while modification.reply is None:
@@ -169,7 +176,6 @@ def _read_and_write(caller: Caller, modification: Modification) -> Procedure[Put
 
 def pop(caller: Caller, key: Text, check: Check | None, options: CallerOptions) -> Procedure[bytes | None]:
     removal = Removal(caller.defaults, key, check, options, caller.random)
-    yield from _wait_for_turn(removal)
     try:
         yield from _read_and_write(caller, removal)
     except Absent:
@@ -178,29 +184,15 @@ def pop(caller: Caller, key: Text, check: Check | None, options: CallerOptions) 
 
 
 def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Procedure[bool]:
-    """Set a key's TTL with a ``touch`` request. If the node or the mode lacks ``touch``, write the value again."""
     operation = requests.touch(caller.factory, caller.defaults, key, ttl_ms, options)
-    write_options = {name: value for name, value in options.items() if name != "rev"} | {"ttl_ms": ttl_ms}
-    rewrite = Modification(caller.defaults, key, keep_value, write_options, caller.random)
-    # Take a turn on the key, so that the client's later calls cannot overtake the rewrite if one is needed.
-    waited_ms = int((yield from _wait_for_turn(rewrite)) * 1000)
-    operation.params = operation.params._replace(deadline_ms=max(1, operation.params.deadline_ms - waited_ms))
-    (outcome,) = yield [operation]
-    if not isinstance(outcome, ClientError):
-        if "values" in outcome:
-            raise Siblings(outcome["values"], outcome.get("ctx"))
-        return outcome.get("touched") is True
-    if not isinstance(outcome, UnknownOp | Unsupported) or "field" in outcome.details:
-        raise outcome
-    if options.get("rev") is not None:
-        raise Unsupported(f"touch with rev needs a CP keyspace and members that all support it ({outcome.message})")
-    try:
-        yield from _read_and_write(caller, rewrite)
-    except Absent:
-        return False
-    except Siblings as error:
-        raise Siblings(error.values, rewrite.ctx) from None
-    return True
+    params = operation.params
+    # Take a turn on the key, because this client's modify in an AP keyspace writes back the expiry time that it read.
+    waited = yield from _wait_for_turn("touch", (params.keyspace, to_bytes(key, "key")), params.deadline_ms)
+    operation.params = params._replace(deadline_ms=max(1, params.deadline_ms - int(waited * 1000)))
+    reply = yield from reply_to(operation)
+    if "values" in reply:
+        raise Siblings(reply["values"], reply.get("ctx"))
+    return reply.get("touched") is True
 
 
 def ping(caller: Caller, options: CallerOptions) -> Procedure[None]:

@@ -271,7 +271,7 @@ class TransactLoop:
     def _examine_fence(self, fence: Fence, error: ClientError, keys: list[bytes]) -> Procedure[None]:
         """Raise a more precise error if the fence has made the commit fail."""
         if isinstance(error, TxnConflict) and error.current[fence.key].rev != fence.rev:
-            # A renewal can change the revision, so only the value identifies the holder.
+            # A restore can change the revision, so only the value identifies the holder.
             try:
                 current = yield from reply_to(self._caller.factory("get", self.attempt.params, fence.key, None, None))
             except WrongType:

@@ -9,7 +9,7 @@ the wasted requests rare while a fault or an overload lasts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, cast
 
@@ -60,7 +60,6 @@ class DirectGets:
     """One client's direct gets, of which at most one is in flight.
 
     Args:
-        supporting: The nodes that accept direct gets, by address, and whether each accepts ``previous_us``.
         on_end: Called with a get and its outcome, or with None if the get must be sent again.
 
     Attributes:
@@ -73,12 +72,11 @@ class DirectGets:
         self,
         links: NodeLinks,
         hints: LeaderHints,
-        supporting: Mapping[str, bool],
         node_offset: int,
         refresh_topology: Callable[[], None],
         on_end: Callable[[Operation, Outcome | None], None],
     ) -> None:
-        self._links, self._hints, self._supporting, self._node_offset = links, hints, supporting, node_offset
+        self._links, self._hints, self._node_offset = links, hints, node_offset
         self._refresh_topology, self._on_end = refresh_topology, on_end
         self.attempt: _Attempt | None = None
         self.awaited: dict[str, _Attempt] = {}
@@ -120,8 +118,6 @@ class DirectGets:
         for address in nodes:
             if not self._is_available(address, now):
                 return []
-            if not self._supporting[address]:
-                previous_us = None
         positions, is_counted = (*nodes.values(),), keyspace in self._counted
         body = encode_direct_get(request_id, keyspace, key, table.epoch, positions, previous_us, is_counted)
         late_at = now + min(_SILENCE_SECONDS, seconds / 4)
@@ -130,7 +126,7 @@ class DirectGets:
         return [(address, body) for address in nodes]
 
     def _is_available(self, address: str, now: float) -> bool:
-        return address in self._supporting and address not in self.awaited and self._links.is_usable(address, now)
+        return address not in self.awaited and self._links.is_usable(address, now)
 
     def _choose(self, table: RoutingTable, keyspace: str, group: int, first: str, now: float) -> dict[str, int]:
         """Return a quorum of local replicas, or nothing if there is none."""

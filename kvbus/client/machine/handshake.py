@@ -57,19 +57,14 @@ class Handshakes:
         cluster: The cluster name of the first node that the client used, or None until it has used one.
         is_due: Whether a hello, or a request that follows its reply, is waiting to be sent.
         batch_keys: The maximum number of operations in a batch, which is within the nodes' limit.
-        reports_leaders: The addresses of the verified nodes that accept the request field ``with_leader``.
-        accepts_fragments: The addresses of the verified nodes that accept fragments.
-        accepts_direct_gets: The verified nodes that accept direct gets, by address. The value is whether the node also
-            accepts the field ``previous_us``.
+        verified: The identities that the verified nodes have reported, by address.
     """
 
     def __init__(self, client_name: str, seeds: Sequence[str], expected: Expected, frame_keys: int) -> None:
         self.cluster: str | None = None
         self.is_due = False
         self.batch_keys, self._frame_keys = FRAME_KEYS, frame_keys
-        self.reports_leaders: set[str] = set()
-        self.accepts_fragments: set[str] = set()
-        self.accepts_direct_gets: dict[str, bool] = {}
+        self.verified: dict[str, MemberId] = {}
         self._client_name = client_name
         self._seeds = frozenset(seeds)
         self._expected = expected
@@ -77,8 +72,6 @@ class Handshakes:
         self._node_ids: Mapping[str, str] = {}
         self._pending: dict[str, _PendingHello] = {}
         self._await_stop_due: dict[str, None] = {}
-        # The identities that verified nodes reported, by address.
-        self._verified: dict[str, MemberId] = {}
         # The lineage that the client follows, and the one to which the ids in ``expected`` belong. Both are None until
         # a node has reported its lineage.
         self._lineage: str | None = None
@@ -99,13 +92,10 @@ class Handshakes:
         """Forget a lost connection. A different node may respond at this address next time."""
         self._pending.pop(address, None)
         self._other_lineages.pop(address, None)
-        if self._verified.pop(address, None) is not None and not self._verified:
+        if self.verified.pop(address, None) is not None and not self.verified:
             # A seed that was rejected in favour of this node may be acceptable now.
             self._repeat_hellos()
         self._await_stop_due.pop(address, None)
-        self.reports_leaders.discard(address)
-        self.accepts_fragments.discard(address)
-        self.accepts_direct_gets.pop(address, None)
 
     def apply_topology(self, table: RoutingTable) -> dict[str, str]:
         """Check the verified nodes against the members in ``table``.
@@ -118,10 +108,10 @@ class Handshakes:
             return {}
         self._members, self._node_ids = table.members, table.node_ids
         self._repeat_hellos()
-        is_alone = len(self._verified) == 1
+        is_alone = len(self.verified) == 1
         reasons = {
             address: self._mismatch(address, identity, is_alone=is_alone, lineage=self._lineage)
-            for address, identity in self._verified.items()
+            for address, identity in self.verified.items()
         }
         return self._restart({address: reason for address, reason in reasons.items() if reason})
 
@@ -132,7 +122,7 @@ class Handshakes:
 
     def names(self) -> dict[str, str]:
         """Return the name of the verified node at each address."""
-        return {address: member.name for address, member in self._verified.items()}
+        return {address: member.name for address, member in self.verified.items()}
 
     def check_due(self, now: float) -> None:
         """Set ``is_due`` if a hello must be repeated."""
@@ -180,11 +170,11 @@ class Handshakes:
         elif lineage and "not_accepted" not in reply:
             self._other_lineages[address] = lineage
         votes = sum(each == lineage for each in self._other_lineages.values())
-        if self._verified and votes <= len(self._seeds.intersection(self._verified)):
+        if self.verified and votes <= len(self._seeds.intersection(self.verified)):
             return None
         self._lineage, self._other_lineages, self._members, self._node_ids = lineage, {}, {}, {}
         self._repeat_hellos()
-        return self._restart(dict.fromkeys(self._verified, _OTHER_LINEAGE))
+        return self._restart(dict.fromkeys(self.verified, _OTHER_LINEAGE))
 
     def verify(self, address: str, reply: Fields, *, is_alone: bool) -> str:
         """Verify the reply to a hello. Return the reason to reject the node, or an empty string to accept it.
@@ -206,16 +196,9 @@ class Handshakes:
             if self._lineage is None:
                 self._lineage = self._first_lineage = lineage
             del self._pending[address]
-            self._verified[address] = identity
+            self.verified[address] = identity
             self._learn_limits(reply)
-            if reply.get(AWAIT_STOP) is True:
-                self._await_stop_due[address], self.is_due = None, True
-            if reply.get("with_leader") is True:
-                self.reports_leaders.add(address)
-            if reply.get("fragments") is True:
-                self.accepts_fragments.add(address)
-            if reply.get("direct_get") is True:
-                self.accepts_direct_gets[address] = reply.get("previous_us") is True
+            self._await_stop_due[address], self.is_due = None, True
         return reason
 
     def bind_cluster(self, address: str) -> dict[str, str]:
@@ -223,8 +206,8 @@ class Handshakes:
 
         Return the reason for rejection for each address whose node belongs to another cluster.
         """
-        self.cluster = expected = self._verified[address].cluster
-        others = {other: identity.cluster for other, identity in self._verified.items() if identity.cluster != expected}
+        self.cluster = expected = self.verified[address].cluster
+        others = {other: identity.cluster for other, identity in self.verified.items() if identity.cluster != expected}
         return self._restart({other: _other_cluster(cluster, expected) for other, cluster in others.items()})
 
     def _restart(self, rejections: dict[str, str]) -> dict[str, str]:

@@ -47,7 +47,7 @@ class KeyspaceModes:
         self.ap: set[str] = set()
         self.puts_answer_gets: Container[str] = ()
         self._listed: Container[str] = ()
-        # The placement of each CP keyspace, if the nodes accept the transactions of a batch.
+        # The placement of each CP keyspace whose writes may be batched.
         self._placements: dict[str, str] = {}
         self._shift = 0
 

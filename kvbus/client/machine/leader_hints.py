@@ -21,16 +21,14 @@ class LeaderHints:
 
     Args:
         links: The state of the connections.
-        reporting: The addresses of the nodes that report leaders. A hint that names an older node is not used. Such a
-            node would never correct the hint, and when it stops, it can drop the write of a client that rarely uses it.
 
     Attributes:
         keyspaces: The keyspaces whose writes go to the leader.
     """
 
-    def __init__(self, links: NodeLinks, reporting: Container[str]) -> None:
+    def __init__(self, links: NodeLinks) -> None:
         self.keyspaces: Container[str] = ()
-        self._links, self._reporting = links, reporting
+        self._links = links
         self._addresses: list[str] = []
         self._leaders: dict[int, str] = {}
         self._refresh_at: dict[int, float] = {}
@@ -47,7 +45,7 @@ class LeaderHints:
     def leader(self, group: int, now: float) -> str | None:
         """Return the address for a write to ``group``, or None if the leader is unknown, unusable or remote."""
         address, links = self._leaders.get(group, ""), self._links
-        if address not in self._reporting or not links.is_usable(address, now):
+        if not links.is_usable(address, now):
             return None
         return None if links.local and address not in links.local else address
 

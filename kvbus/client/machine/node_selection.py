@@ -70,7 +70,7 @@ class NodeRecord:
         notified_at: The time of its latest reply to a probe or to ``await_links``, whose delay is not measured.
         probe_at: The time of the next probe if the node is suspected, and otherwise inf.
         has_timed_out: Whether a request has timed out since the node's latest reply.
-        await_at: The time of the next ``await_links``, or inf if one is in flight or the node has none.
+        await_at: The time of the next ``await_links``, or inf if one is in flight or none is needed.
         pinged_at: The time of the ping in flight that measures the round trip, or inf.
         lags_since: The time since which every such ping has lagged, or inf.
         is_slow: Whether the pings have lagged for too long.

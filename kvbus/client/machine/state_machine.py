@@ -26,7 +26,6 @@ A *flush* turns the queued operations into frames, and a *sweep* fails the opera
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from contextlib import suppress
 from itertools import filterfalse, repeat
 from math import inf
 from typing import ClassVar, NamedTuple
@@ -65,7 +64,7 @@ from kvbus.client.replies import WITH_TTL, Fields, MalformedReply, Outcome, as_d
 from kvbus.client.settings import Routing
 from kvbus.core.authorization import WITHDRAWN
 from kvbus.core.health.signals import LAG_SECONDS
-from kvbus.core.operations import AWAIT_LINKS, WRITES
+from kvbus.core.operations import WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import (
     ClientError,
@@ -190,17 +189,16 @@ class ClientMachine:
         self._direct = routing == "direct"
         self._packing = packing
         self._handshakes = Handshakes(client_name, addresses, expected, frame_keys)
-        self.accepts_fragments = self._handshakes.accepts_fragments
+        self.verified = self._handshakes.verified
         self._health = NodeHealth(self.links, self._handshakes.names, is_direct=self._direct)
         self._has_choice = not self._direct or len(addresses) > 1
         self._locality = Locality()
-        self._leader_hints = LeaderHints(self.links, self._handshakes.reports_leaders)
+        self._leader_hints = LeaderHints(self.links)
         self._discovery = None if self._direct else TopologyDiscovery(self._handshakes.lineage)
         self._retry_policy = RetryPolicy(self.links, self._refresh_topology, is_direct=self._direct)
         self._direct_gets = DirectGets(
             self.links,
             self._leader_hints,
-            self._handshakes.accepts_direct_gets,
             node_offset,
             self._refresh_topology,
             self._end_direct_get,
@@ -280,17 +278,6 @@ class ClientMachine:
         """Return the reasons for a watch to avoid each connected node, by name."""
         connected = self.connected_members()
         return {name: self.links.rank(address, now, is_for_watch=True) for name, address in connected.items()}
-
-    def connect_to_members(self, topology: Fields) -> None:
-        """With direct routing, connect to all members so that watches can reach them.
-
-        Other requests still go only to the seeds.
-        """
-        if self._direct:
-            with suppress(MalformedReply):
-                table = RoutingTable.from_reply(topology)
-                self._refuse(self._handshakes.apply_topology(table))
-                self.links.set_members((*self.links.nodes, *table.members))
 
     def flush(self, now: float) -> list[Send]:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
@@ -410,7 +397,7 @@ class ClientMachine:
                 if first.kind == "incr":
                     address = self._route_increment(first, request_id, address, now)
                 if raft_group is not None:
-                    with_leader = address in self._handshakes.reports_leaders and hints.should_refresh(raft_group, now)
+                    with_leader = hints.should_refresh(raft_group, now)
             if self._unanswered.nodes and self._hold(address, frame, now):
                 continue
             body = frame.encode(request_id, now, with_leader)
@@ -895,7 +882,7 @@ class ClientMachine:
             self._modes.asked_at = now
             if reply.get("stopping") is True:
                 self.links.avoid(address, inf, Reason.STOPPING)
-            if reply.get(AWAIT_LINKS) is True and self._has_choice:
+            if self._has_choice:
                 self._health.subscribe(address, LinkReport(), now)
             self._locality.record_round_trip(address, now - sent_at)
             self._health.round_trips.record(address, now - sent_at)

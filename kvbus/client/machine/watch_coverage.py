@@ -94,7 +94,7 @@ class Coverage:
         *,
         is_refusal: bool,
     ) -> None:
-        """Record that ``node`` has failed a feed. Older nodes do not name the partitions that lack a leader."""
+        """Record that ``node`` has failed a feed. The error may name the partitions that lack a leader."""
         self._avoided_until[condition.is_doubtful][node] = self._avoided_until[True][node] = avoid_until
         self._has_refused[node] = is_refusal
         if isinstance(named := error.details.get("partitions"), list):

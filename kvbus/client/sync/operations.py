@@ -570,8 +570,6 @@ class BlockingOperations(DefaultOptions, ABC):
     def touch(self, key: Text, ttl_ms: int, **options: Unpack[TouchOptions]) -> bool:
         """Set the TTL of the value stored under ``key``. The value keeps its revision or causal context.
 
-        If the nodes do not support ``touch``, the call writes the value again, which creates a new version.
-
         Args:
             key: The key. A ``str`` is encoded as UTF-8.
             ttl_ms: The new TTL in milliseconds, counted from now.
@@ -582,7 +580,7 @@ class BlockingOperations(DefaultOptions, ABC):
 
         Raises:
             Siblings: The key has several values, and their TTLs are unchanged.
-            Unsupported: ``rev`` was given, but the keyspace or a member of the cluster does not support it.
+            Unsupported: ``rev`` was given outside a CP keyspace, or the keyspace's mode lacks ``touch``.
             ClientError: The operation failed, as in :meth:`put`.
         """
         return self._perform(procedures.touch(self._caller, key, ttl_ms, options))

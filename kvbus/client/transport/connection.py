@@ -60,7 +60,7 @@ class DealerConnection:
     for a failed attempt, so the reconnect interval is set very high instead.
 
     ``socket`` becomes readable when replies arrive, and ``monitor`` when connection events occur.
-    ``accepts_fragments`` holds the addresses of the nodes that have announced support for fragments.
+    ``verified`` holds the addresses of the nodes that have passed the handshake. The hello is never sent in fragments.
     ``is_repeated`` means that the previous attempt to connect to ``endpoint`` has failed.
 
     The socket options have these purposes:
@@ -79,7 +79,7 @@ class DealerConnection:
         address: str,
         endpoint: str,
         credentials: Credentials,
-        accepts_fragments: Container[str] = (),
+        verified: Container[str] = (),
         failure_timeout_ms: int = DEFAULT_FAILURE_TIMEOUT_MS,
         is_repeated: bool = False,
     ) -> None:
@@ -105,7 +105,7 @@ class DealerConnection:
         """Return a true value if a reply is waiting, even if the edge-triggered descriptor no longer signals it."""
         # pyzmq's wrapper of the compiled method handles only draft options, and takes twice as long.
         self._send = super(zmq.Socket, socket).send
-        self._accepts_fragments = accepts_fragments
+        self._verified = verified
         # The first request after the hello is a fragment, which allows the node to split its replies.
         self._bytes_until_fragment = 0
         self._descriptor: int | None = None
@@ -124,7 +124,7 @@ class DealerConnection:
         """Pass one request to ZeroMQ. Return False if the connection is lost or its queue is full."""
         self._bytes_until_fragment -= len(body)
         try:
-            if self._bytes_until_fragment < 0 and self.address in self._accepts_fragments:
+            if self._bytes_until_fragment < 0 and self.address in self._verified:
                 for fragment in split(body):
                     self._send(CLIENT_MARKER, _NOBLOCK_SNDMORE)
                     self._send(fragment, _NOBLOCK)

@@ -221,7 +221,7 @@ class SocketPool:
                 address,
                 endpoint,
                 self._credentials,
-                self.machine.accepts_fragments,
+                self.machine.verified,
                 self._failure_timeout_ms,
                 is_repeated,
             )

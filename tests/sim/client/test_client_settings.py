@@ -52,7 +52,7 @@ def test_from_url_passes_every_option_to_the_simulated_transport_of_a_subclass(k
 @pytest.mark.kvbus(mode="sim", nodes=1)
 def test_the_constructor_of_a_subclass_can_use_the_simulated_cluster(kvbus_cluster):
     class Store(Client):
-        def __init__(self, addresses, *, keyspace, deadline_ms, routing, packing, expected, key):
+        def __init__(self, addresses, *, keyspace, **_):
             super().__init__(addresses, keyspace=keyspace)
             self.put("opened", "yes")
 

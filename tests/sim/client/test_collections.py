@@ -238,13 +238,9 @@ def test_cursor_of_another_listing_is_refused(client, prefix):
                 numbers.page(("a",), cursor=numbers.page(("a",), limit=1, **order).cursor, **other)
 
 
-def test_the_listing_calls_of_version_0_7_keep_working(client, prefix):
+def test_a_bound_can_be_a_stored_key_and_options_of_a_plain_read_are_accepted(client, prefix):
     numbers = client.collection(prefix, int, keyspace="cp-one")
     numbers.put_many(dict.fromkeys("abcd", 1))
-    # That version began every cursor with the checksum of an ascending page.
-    cursors = [urlsafe_b64decode(numbers.page(limit=2, reverse=each).cursor + "==") for each in (None, 1)]
-    old_cursor = urlsafe_b64encode(cursors[0][:4] + cursors[1][4:]).decode()
-    assert numbers.page(reverse=True, cursor=old_cursor).items == [("b", 1), ("a", 1)]
     assert [*numbers.items(start=f"{prefix}c".encode(), with_rev=True)] == [("c", 1), ("d", 1)]
     assert numbers.get("a", with_ttl=True) == 1
 

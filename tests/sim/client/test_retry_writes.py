@@ -12,7 +12,7 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.url import parse_url, split_options
 from kvbus.errors import BadRequest, ConfigError, Conflict, NoQuorum, Overloaded, RequestTimeout, TooLarge, Unsupported
 from kvbus.sim.client import SimClient
-from kvbus.wire.cbor import decode_map, dumps
+from kvbus.wire.cbor import decode_map
 from tests.sim.worlds import settled_world
 
 KEYSPACES = {"keys": {}, "tags": {"placement": "tags"}, "typed": {"typed": True}}
@@ -298,21 +298,6 @@ def test_a_refused_key_does_not_fail_the_others_of_its_partition(world, key):
     items = {key + b"{tag}a": b"fits", key + b"{tag}b": bytes(20_000), key + b"{tag}c": b"fits"}
     replies = Faulty(world, "tags").client.put_many(items, raise_on_error=False)
     assert [isinstance(each, TooLarge) for each in replies] == [False, True, False]
-
-
-def test_an_older_node_gets_one_transaction_for_each_key(world, key):
-    faulty = Faulty(world, "tags")
-    deliver = faulty._shell.deliver_reply
-
-    def deliver_as_older_node(address, session, body):
-        reply = decode_map(body)
-        if "limits" in reply:
-            del reply["partitions"]
-        deliver(address, session, dumps(reply))
-
-    faulty._shell.deliver_reply = deliver_as_older_node
-    faulty.client.put_many({key + b"{tag}a": b"", key + b"{tag}b": b""}, raise_on_error=True)
-    assert [len(request["put"]) for request in transactions(faulty)] == [1, 1]
 
 
 def test_a_node_refuses_a_batch_that_spans_partitions(world):

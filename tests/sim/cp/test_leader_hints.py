@@ -10,7 +10,6 @@ from kvbus.client.api.options import default_params
 from kvbus.client.machine import state_machine
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError, RequestTimeout
-from kvbus.node.admin import AdminRequests
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map
@@ -110,15 +109,6 @@ def test_client_that_reaches_one_node_keeps_writing(monkeypatch):
     world.put_all(client)
     world.put_all(client)
     assert {name for name, _ in world.requests} == {"n1"}
-
-
-def test_writes_stay_on_one_node_of_an_older_version(monkeypatch):
-    hello = AdminRequests._hello
-    monkeypatch.setattr(AdminRequests, "_hello", lambda *arguments: hello(*arguments) | {"with_leader": None})
-    world = RecordingWorld()
-    world.put_all(connected_client(world))
-    assert len({name for name, fields in world.requests if fields["op"] == "put"}) == 1
-    assert not any("with_leader" in fields for _, fields in world.requests)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from tests.machine_steps import (
     A,
     B,
     C,
+    QuietMachine,
     answer,
     body,
     direct,
@@ -96,7 +97,7 @@ def test_submit_signals_a_full_frame_for_each_replica_set() -> None:
         assert submitted == [False] * (groups * FRAME_KEYS - 1) + [True]
         machine.flush(0.0)
         assert not machine.submit(get(b"next"))
-    stuck = ClientMachine([A], routing="direct")
+    stuck = QuietMachine([A], routing="direct")
     for number in range(FRAME_KEYS):
         told_at_last = stuck.submit(get(b"%d" % number))
     assert told_at_last
@@ -105,7 +106,7 @@ def test_submit_signals_a_full_frame_for_each_replica_set() -> None:
 
 
 def test_batches_respect_the_nodes_limit() -> None:
-    machine = ClientMachine([A])
+    machine = QuietMachine([A])
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     greeted(machine, A, limits={"batch_keys": 2})
     machine.flush(0.0)
@@ -118,7 +119,7 @@ def test_packing_can_be_switched_off() -> None:
 
 
 def test_the_first_turn_asks_for_the_topology_without_waiting_for_it() -> None:
-    machine = ClientMachine([A])
+    machine = QuietMachine([A])
     up(machine, A)
     assert sorted(str(body(send)["op"]) for send in sent(machine, put(b"k"))) == ["put", "topology"]
 
@@ -164,7 +165,7 @@ def test_direct_routing_takes_the_first_address_and_asks_for_no_topology() -> No
 
 
 def test_direct_routing_waits_while_the_first_address_is_still_tried() -> None:
-    machine = ClientMachine([A, B], routing="direct")
+    machine = QuietMachine([A, B], routing="direct")
     up(machine, B)
     assert sent(machine, get(b"k")) == []
     machine.link_changed(A, LinkState.DOWN, 0.0)
@@ -180,7 +181,7 @@ def test_machine_connects_to_all_addresses_in_the_topology() -> None:
 
 
 def test_an_unusable_topology_changes_nothing() -> None:
-    machine = ClientMachine([A])
+    machine = QuietMachine([A])
     up(machine, A)
     (asked,) = machine.flush(0.0)
     answer(machine, asked, **{**topology([(0, 9)])})

@@ -9,11 +9,10 @@ import pytest
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.routing import RoutingTable
-from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.core.placement.copysets import place_copysets
 from kvbus.core.placement.grouped import place_grouped
 from kvbus.core.placement.table import PlacedNode
-from tests.machine_steps import answer, body, get, sent, topology, up
+from tests.machine_steps import QuietMachine, answer, body, get, sent, topology, up
 
 NODES = [f"tcp://n{number}:1" for number in range(12)]
 KEYS = [b"%d" % number for number in range(200)]
@@ -26,7 +25,7 @@ def reply(place=place_grouped):
 
 
 def connected():
-    machine = ClientMachine(NODES[:1])
+    machine = QuietMachine(NODES[:1])
     up(machine, NODES[0])
     for send in machine.flush(0.0):
         answer(machine, send, **reply())

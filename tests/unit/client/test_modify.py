@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvbus.client.api import procedures
 from kvbus.client.api.modify import Merge, Modification
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
@@ -163,15 +164,17 @@ def test_nothing_is_written_once_the_deadline_has_passed() -> None:
 
 def test_queueing_time_counts_towards_the_deadline() -> None:
     change = modify(deadline_ms=1000)
-    change.begin(True, 0.6)
+    change.begin(0.6)
     assert change.request(Operation, 9.0).params.deadline_ms == 400
 
 
-def test_queue_timeout_is_a_definite_conflict_with_advice() -> None:
-    change = modify(deadline_ms=1000)
-    assert 0.8 <= change.max_queue_seconds < 1
+@pytest.mark.parametrize(("call", "argument"), [(procedures.modify, bytes), (procedures.touch, 1000)])
+def test_queue_timeout_is_a_definite_conflict_with_advice(call, argument) -> None:
+    caller = procedures.Caller(Operation, OWN, None, float, float)
+    steps = call(caller, b"k", argument, {"deadline_ms": 1000})
+    assert 0.8 <= next(steps).max_wait_seconds < 1
     with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
-        change.begin(False, change.max_queue_seconds)
+        steps.send(None)
     assert raised.value.definite
 
 

@@ -34,7 +34,7 @@ def test_idle_client_waits_for_the_current_report_before_it_routes():
     machine = ClientMachine([A, B], routing="direct")
     for address in (A, B):
         machine.link_changed(address, LinkState.CONNECTED, 0.0)
-        greeted(machine, address, node=address, await_links=True)
+        greeted(machine, address, node=address)
     machine.flush(0.0)
     report = {"id": AWAIT_LINKS_ID, "ok": True, "version": 1, "removals": 0, "unreachable": [], "hung": [], "slow": []}
     machine.received(B, dumps(report), 60.0)

@@ -9,7 +9,7 @@ from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retries import MAX_TRIES
-from kvbus.client.machine.state_machine import MARGIN_SECONDS, MAX_FRAMES_IN_FLIGHT, ClientMachine
+from kvbus.client.machine.state_machine import MARGIN_SECONDS, MAX_FRAMES_IN_FLIGHT
 from kvbus.client.replies import GetReply, PutReply
 from kvbus.errors import (
     BadRequest,
@@ -28,6 +28,7 @@ from tests.machine_steps import (
     A,
     B,
     C,
+    QuietMachine,
     answer,
     body,
     direct,
@@ -214,7 +215,7 @@ def test_client_of_one_node_reports_a_full_disk_at_once():
 
 
 def test_write_to_a_full_node_waits_briefly_for_another_connection():
-    machine = ClientMachine([A, B], routing="direct")
+    machine = QuietMachine([A, B], routing="direct")
     up(machine, A)
     refuse(machine, sent(machine, put(b"k"))[0], ReadOnly("full"))
     assert machine.flush(0.1) == []
@@ -264,7 +265,7 @@ def test_unanswered_request_times_out_shortly_after_the_deadline(kind: str) -> N
 
 
 def test_unsent_operation_fails_definitely() -> None:
-    machine = ClientMachine([A, B])
+    machine = QuietMachine([A, B])
     operation = put(b"k", deadline_ms=1000)
     assert sent(machine, operation) == []
     machine.sweep(1.001)
@@ -274,7 +275,7 @@ def test_unsent_operation_fails_definitely() -> None:
 
 
 def test_operations_wait_for_the_first_connection() -> None:
-    machine = ClientMachine([A], routing="direct")
+    machine = QuietMachine([A], routing="direct")
     assert sent(machine, get(b"k")) == []
     up(machine, A)
     assert len(machine.flush(1.0)) == 1
@@ -338,11 +339,11 @@ def test_queued_operation_fails_as_overloaded_once_the_backlog_outlasts_its_dead
     assert late.outcome is None
     machine.sweep(2.6)
     assert (failure(late).code, patient.outcome) == ("overloaded", None)
-    assert isinstance(late.outcome, Unreachable), "programs that catch the former error keep working"
+    assert not isinstance(late.outcome, Unreachable)
 
 
 def test_operations_queued_on_one_key_are_not_overloaded_if_no_node_is_up():
-    machine, operations = ClientMachine([A]), [put(b"k"), get(b"k"), put(b"k")]
+    machine, operations = QuietMachine([A]), [put(b"k"), get(b"k"), put(b"k")]
     machine.link_changed(A, LinkState.DOWN, 0.0)
     sent(machine, *operations)
     machine.sweep(6.0)

@@ -7,7 +7,7 @@ from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.errors import ShuttingDown
 from kvbus.wire.cbor import dumps
-from tests.machine_steps import A, B, C, body, direct, greeted, introduced, put, refuse, sent, up
+from tests.machine_steps import A, B, C, QuietMachine, body, direct, greeted, introduced, put, refuse, sent, up
 
 
 def announce_stop(machine, address):
@@ -19,12 +19,12 @@ def receiver(machine, key, now=0.0):
     return send.address
 
 
-def test_only_a_node_that_offers_the_notice_is_asked_for_it():
+def test_each_verified_node_is_asked_once_for_the_notice():
     machine = ClientMachine([A, B], routing="direct")
     up(machine, A)
     machine.link_changed(B, LinkState.CONNECTED, 0.0)
-    greeted(machine, B, await_stop=True)
-    assert [(send.address, body(send)["op"]) for send in machine.flush(0.0)] == [(B, "await_stop")]
+    sends = machine.flush(0.0) + machine.flush(0.0)
+    assert [send.address for send in sends if body(send)["op"] == "await_stop"] == [A]
     assert not machine.busy
 
 
@@ -55,7 +55,7 @@ def test_stopping_node_is_used_if_there_is_no_other():
 
 
 def test_new_connection_learns_of_the_stop_from_the_hello():
-    machine = ClientMachine([A, B], routing="direct")
+    machine = QuietMachine([A, B], routing="direct")
     machine.link_changed(A, LinkState.CONNECTED, 0.0)
     greeted(machine, A, stopping=True)
     up(machine, B)
