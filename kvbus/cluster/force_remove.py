@@ -36,8 +36,7 @@ class Report(NamedTuple):
     """A member's report on its replicas under the topology of ``epoch``.
 
     The report says whether the member's AP replicas are being rebuilt and whether its disk is full. It also gives the
-    state of the member's replica in each Raft group, and the members that it cannot reach or finds slow. ``directory``
-    is None in the report of a version without the feature ``data_loss``.
+    state of the member's replica in each Raft group, and the members that it cannot reach or finds slow.
     """
 
     epoch: int
@@ -45,21 +44,20 @@ class Report(NamedTuple):
     groups: Mapping[int, ReplicaState]
     is_full: bool = False
     unreachable: NodeMask = 0
-    directory: DirectoryReport | None = None
 
-    def encode(self, query_id: int) -> bytes:
-        """Return the frame that answers the query with the id ``query_id``."""
-        groups = [[group_number, *state] for group_number, state in self.groups.items()]
-        fields: dict[str, object] = {
+    def encode(self, query_id: int, directory: DirectoryReport) -> bytes:
+        """Return the frame that answers the query with the id ``query_id``. It also reports on the data directory."""
+        fields = {
             "id": query_id,
             "epoch": self.epoch,
             "rebuilding": self.is_rebuilding,
-            "groups": groups,
+            "groups": [[group_number, *state] for group_number, state in self.groups.items()],
+            "directory": [*directory[:4], [[group, *each] for group, each in directory.groups.items()]],
+            "lost_log": directory.has_lost_log,
+            "full": self.is_full,
+            "unreachable": self.unreachable,
         }
-        if (directory := self.directory) is not None:
-            fields["directory"] = [*directory[:4], [[group, *each] for group, each in directory.groups.items()]]
-            fields["lost_log"] = directory.has_lost_log
-        return bytes([REPORT]) + json.dumps({**fields, "full": self.is_full, "unreachable": self.unreachable}).encode()
+        return bytes([REPORT]) + json.dumps(fields).encode()
 
 
 def query_frame(query_id: int) -> bytes:
@@ -67,23 +65,20 @@ def query_frame(query_id: int) -> bytes:
     return bytes([QUERY]) + json.dumps(query_id).encode()
 
 
-def decode_report(frame: bytes) -> tuple[int, Report]:
-    """Return the query's id and the report.
+def decode_report(frame: bytes) -> tuple[int, Report, DirectoryReport]:
+    """Return the query's id, and the reports on the replicas and on the data directory.
 
     Raises:
         ValueError, KeyError, TypeError: The frame is malformed.
     """
     fields = json.loads(frame[1:])
     groups = {int(group_number): ReplicaState(*map(int, state)) for group_number, *state in fields["groups"]}
-    directory = _directory_report(*fields["directory"]) if "directory" in fields else None
-    return int(fields["id"]), Report(
-        int(fields["epoch"]),
-        bool(fields["rebuilding"]),
-        groups,
-        bool(fields.get("full")),
-        int(fields.get("unreachable", 0)),
-        directory and directory._replace(has_lost_log=bool(fields.get("lost_log"))),
+    report = Report(
+        int(fields["epoch"]), bool(fields["rebuilding"]), groups, bool(fields["full"]), int(fields["unreachable"])
     )
+    # Version 0.10.0 omits ``lost_log``.
+    directory = _directory_report(*fields["directory"])._replace(has_lost_log=bool(fields.get("lost_log")))
+    return int(fields["id"]), report, directory
 
 
 def _directory_report(

@@ -24,7 +24,7 @@ class Digest:
     Attributes:
         heartbeats: The highest known heartbeat of each member, by short id.
         suspected: The members that the sender itself suspects.
-        report: The id of the sender's start and its synced LSN, or None for a receiver of an older version.
+        report: The id of the sender's start and its synced LSN, or None if the digest has none.
     """
 
     sender: NodeIndex

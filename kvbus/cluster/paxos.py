@@ -366,11 +366,11 @@ class Paxos:
         write_failures = [document.entries[node].member.name for node in missing if node in self._write_failures]
         needed, fix = "a majority", ""
         if self._needs_all_members() or (document.epoch == FIRST_EPOCH and 2 * len(missing) < len(document.voters())):
-            needed, fix = "all members, as it is the first one", " (start it, or upgrade it)"
+            needed, fix = "all members, as it is the first one", " (start it)"
             if len(silent) > 1 and 2 * len(silent) >= len(document.voters()):
-                fix = " (too many to force-remove: start or upgrade them, with empty data directories if necessary)"
+                fix = " (too many to force-remove: start them, with empty data directories if necessary)"
             elif len(silent) > 1:
-                fix = f" (start or upgrade them, or force-remove them together: kvbus leave {','.join(silent)} --lost)"
+                fix = f" (start them, or force-remove them together: kvbus leave {','.join(silent)} --lost)"
         causes = [f"{', '.join(silent) or 'nobody'} did not answer{fix}"] if silent or not write_failures else []
         if write_failures:
             causes.append(f"{', '.join(write_failures)} could not write topology.json (free disk space there)")

@@ -42,7 +42,7 @@ LIMIT_SETTINGS = tuple(name for name, setting in SETTINGS.items() if not setting
 
 
 def non_default_settings(keyspace: object) -> dict[str, Any]:
-    """Return the settings that differ from their defaults, which are the only ones that an older node may be sent.
+    """Return the settings that differ from their defaults. Only those are sent and stored.
 
     ``keyspace`` has the settings as attributes, or is a mapping that may omit the defaults.
     """

@@ -182,7 +182,7 @@ class DataDirectory:
     def _record_document(self, document: Document) -> None:
         """Update ``node.json`` before ``document`` is stored.
 
-        The update prevents releases that predate ``topology.json`` from opening the directory. It also records the
+        The update records that ``topology.json`` defines the members from now on. It also records the
         modes of new keyspaces, which must happen before any of their data is written. A keyspace that reuses the name
         of a dropped keyspace is not recorded, because the configuration file cannot define such a keyspace.
         """

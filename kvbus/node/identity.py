@@ -149,7 +149,7 @@ class NodeIdentity:
     is_secured: bool = False
     """Whether the node had credentials at its last start."""
     has_topology: bool = False
-    """Whether ``topology.json`` defines the members. Versions that predate that file must not open the directory."""
+    """Whether ``topology.json`` defines the members."""
     is_topology_saved: bool = False
     """Whether that file has been written, so that its absence is damage. ``has_topology`` precedes the write."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])

@@ -217,7 +217,7 @@ class BackupHandler:
         else:
             partitions, stale, reason = pin.prepared
             keyspaces = {name: self._describe(keyspace) for name, keyspace in pin.keyspaces.items()}
-            # Earlier versions of the command ignore ``lost``, but a stale partition makes their backup degraded too.
+            # A lost partition is also stale, which makes the backup degraded.
             fields = {"partitions": list(partitions), "stale": sorted({*stale, *pin.lost}), "reason": reason}
             losses = {"lost": list(pin.lost), "loss_epoch": pin.loss_epoch} if pin.loss_epoch else {}
             pause = {"pause_ended": True} if isinstance(pin.prepared, PauseEnded) else {}
@@ -234,7 +234,7 @@ class BackupHandler:
         if fields.get("generation", keyspace.generation) != keyspace.generation:
             raise keyspace_dropped(keyspace.name)
         if keyspace.typed and fields.get("typed") is not True:
-            raise Unsupported(f"keyspace {keyspace.name} is typed, and this client cannot back it up; upgrade kvbus")
+            raise Unsupported(f"keyspace {keyspace.name} is typed; set the field typed to export its typed values")
         if type(after) is not bytes:
             raise BadRequest("after must be the bytes of an earlier reply")
         if pin.exporting is not None:

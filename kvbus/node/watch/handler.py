@@ -305,8 +305,7 @@ class WatchHandler:
 def _switched(name: str) -> UnknownKeyspace:
     """Return the error for a watch that began before a switch of modes.
 
-    Earlier clients cannot compare the versions of two modes. They treat this error as permanent, whereas current
-    clients see ``cause`` and resynchronize.
+    The versions of two modes cannot be compared, so a client that sees ``cause`` resynchronizes.
     """
     return UnknownKeyspace(f"keyspace {name} was switched to another mode; watch it again", details={"cause": SWITCHED})
 
@@ -319,7 +318,7 @@ def _check_placement(keyspace: Keyspace, client_placement: object) -> None:
     if client_placement is None and keyspace.placement != "keys":
         raise Unsupported(
             f"keyspace {keyspace.name} has placement {keyspace.placement}, which a watch must state in the field "
-            "placement; upgrade the client"
+            "placement"
         )
     if client_placement not in (None, keyspace.placement):
         raise StaleEpoch(f"keyspace {keyspace.name} has placement {keyspace.placement}; refresh the topology")

@@ -36,27 +36,23 @@ FORWARD_KINDS = {
     "keep_ttl": SET_EXPIRY,
     "txn": TRANSACTION,
 }
-"""The operations that have their own frame kind, because older releases would misread them in a FORWARD."""
+"""The operations that have their own frame kind. The layout is that of a FORWARD."""
 
 SUPPORTS_READ_INDEX = 1
-"""A flag of RAFT, HEARTBEATS and HEARTBEAT_ANSWERS: the sender supports READ_INDEX. Older releases ignore the flag."""
+"""A flag of RAFT, HEARTBEATS and HEARTBEAT_ANSWERS that is always set, because version 0.10.0 tests it."""
 DISK_FULL = 2
-"""A flag of the same frames: the sender has no room for new data. Older releases ignore the flag.
+"""A flag of the same frames: the sender has no room for new data.
 
 In a SNAPSHOT_ANSWER, the flag declines the snapshot for any reason.
 """
 REACHES_ALL, REACHES_SOME = 4, 8
-"""Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some. Older releases set neither."""
+"""Flags of HEARTBEAT_ANSWERS: the sender has links to all members, or only to some."""
 AVOIDS_SOME, AVOIDS_ONLY_CRASHED = 16, 64
-"""Flags of the same frame: a connected member is slow or on probation, and all such members have only crashed.
-
-Version 0.6.0 also uses the flag 32.
-"""
+"""Flags of the same frame: a connected member is slow or on probation, and all such members have only crashed."""
 SHORT = 1
-"""A flag for short responses, which carry one revision for all operations.
+"""A flag of FORWARD_ANSWER: the response is short, and carries one revision for all operations.
 
-On a FORWARD, the flag means that the sender accepts a short response. On a FORWARD_ANSWER, the flag means that the
-response is short.
+Every FORWARD has the flag too, because version 0.10.0 otherwise sends no short response.
 """
 _SHORT_RESPONSE = Struct("<QQ")
 
@@ -88,12 +84,12 @@ class NotLeader(NamedTuple):
     is_leaderless: bool
 
 
-def pack_forward_response(results: Sequence[OperationResult] | NotLeader, term: int, flags: int) -> tuple[int, bytes]:
-    """Return the flags and payload of the response to a FORWARD with ``flags``. ``term`` is the leader's term."""
+def pack_forward_response(results: Sequence[OperationResult] | NotLeader, term: int) -> tuple[int, bytes]:
+    """Return the flags and payload of the response to a FORWARD. ``term`` is the leader's term."""
     if isinstance(results, NotLeader):
         return 0, dumps({"_": [*results]})
     first = results[0]
-    if flags & SHORT and isinstance(first, tuple) and not first[1] and results.count(first) == len(results):
+    if isinstance(first, tuple) and not first[1] and results.count(first) == len(results):
         return SHORT, _SHORT_RESPONSE.pack(first[0], term)
     encoded = [error_map(each) if isinstance(each, ClientError) else [*each] for each in results]
     return 0, dumps({"_": [encoded, term]})

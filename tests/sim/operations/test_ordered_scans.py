@@ -106,7 +106,7 @@ def test_cp_pages_skip_expired_keys_and_receipts(monkeypatch, reverse, stale):
 def test_a_watch_must_state_the_placement_and_sees_deletes_after_a_failover(mode):
     world = cluster(mode, "tags", 5)
     code, message = refusal(ask(world, "n1", "watch"))
-    assert (code, message.endswith("upgrade the client")) == ("unsupported", True)
+    assert (code, message.endswith("must state in the field placement")) == ("unsupported", True)
     assert refusal(ask(world, "n1", "watch", placement="one"))[0] == "stale_epoch"
     watcher, client = Watcher(world, mode), world.client()
     client.put_many(dict.fromkeys(ORDERS + OTHERS, b"v"))

@@ -192,12 +192,13 @@ def written_alone(server, member):
     return replica.record
 
 
-def test_client_that_predates_typed_keyspaces_cannot_back_them_up(world):
+def test_export_of_a_typed_keyspace_needs_the_field_typed(world):
     owner = world.owners("ap", b"d/set")[0]
     place = {"ks": "ap", "pin": b"old"}
     partition = world.partition_of("ap", b"d/set")
     assert ask(world, owner, "admin.pin", **place, partitions=[partition])["ok"]
-    assert "upgrade kvbus" in refusal(ask(world, owner, "admin.export", **place, partition=partition, after=b""))[1]
+    reply = ask(world, owner, "admin.export", **place, partition=partition, after=b"")
+    assert "set the field typed" in refusal(reply)[1]
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

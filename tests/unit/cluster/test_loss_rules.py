@@ -522,8 +522,8 @@ def test_losses_and_reports_survive_their_encodings():
     losses = replace(lost_partition("a", "b"), groups=recorded(LOST, "ab").groups, consents=consent("a", partition=70))
     assert decode_document(document(losses).encode()).losses == losses
     assert b"losses" not in document().encode()
-    report = Report(EPOCH, False, {}, directory=DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}, True))
-    assert decode_report(report.encode(9)) == (9, report)
+    report, directory = Report(EPOCH, False, {}), DirectoryReport("v0", True, False, True, {4: ROLLED_BACK}, True)
+    assert decode_report(report.encode(9, directory)) == (9, report, directory)
 
 
 MOVED_HERE = "a replica that replaces a removed member, in an intact directory"

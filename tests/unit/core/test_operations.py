@@ -38,9 +38,9 @@ def test_batch_agrees_with_its_single_operation() -> None:
         assert (batch.role, batch.is_write, batch.reply) == (single.role, single.is_write, single.reply)
 
 
-def test_key_operations_that_a_released_version_lacks_are_gated() -> None:
+def test_key_operations_that_the_oldest_supported_version_lacks_are_gated() -> None:
     gated = {kind for feature in FEATURES.values() for kind in feature.operations}
-    assert KEY_KINDS - gated == {"get", "put", "delete", "cas"}
+    assert KEY_KINDS - gated == {"get", "put", "delete", "cas", "incr", "touch", "txn", "update"}
 
 
 def test_protocol_specification_names_every_operation_and_option() -> None:
@@ -64,9 +64,11 @@ def test_every_accepted_option_reaches_the_modes():
     assert accepted | {"deadline_ms"} == set(OPTIONS) == set(Options._fields)
 
 
-def test_options_that_a_released_version_lacks_are_gated():
+def test_options_that_the_oldest_supported_version_lacks_are_gated():
     gated = {name for feature in FEATURES.values() for name in feature.options}
-    assert set(MODE_OPTIONS) - gated == {"r", "w", "pr", "pw", "cl", "ttl_ms", "receipt", "explain", "stale"}
+    assert set(MODE_OPTIONS) - gated == {
+        "r", "w", "pr", "pw", "cl", "ttl_ms", "expires_at_ms", "keep_ttl", "receipt", "explain", "stale"
+    }  # fmt: skip
 
 
 def test_modes_serve_the_operations_and_options_of_the_table():

@@ -32,7 +32,6 @@ def payload(kind, keys, second, third, number):
         (Gets(*COMMON, [b"a", b"b"]), 0x23, ("get", [b"a", b"b"], [None, None], [None, None], 0)),
         (Gets(*COMMON, [b"a"], True), 0x23, ("get", [b"a"], [b"life"], [None], 0)),
         (Scan(*COMMON, b"a", b"p", 10, 4), 0x23, ("scan", [b"a"], [b"p"], [b"+10"], 3)),
-        (Scan(*COMMON, b"a", b"", 10, 1, False), 0x23, ("scan", [b"a"], [b""], [b"10"], 0)),
         (OrderedScan(*COMMON, b"a", b"z", 5, False), 0x23, ("scan", [b"a"], [b"z"], [b">5"], 0)),
         (OrderedScan(*COMMON, b"a", b"z", 5, True), 0x23, ("scan", [b"a"], [b"z"], [b"<5"], 0)),
         (Puts(*COMMON, "put", [b"a"], [b"v"], [SEVEN], 50), 0x23, ("put", [b"a"], [b"v"], [SEVEN], 50)),

@@ -31,8 +31,7 @@ class Relays:
         self._topology = topology
         self._hints = hints
         self._new_batch_id = new_batch_id
-        # The mask of the nodes whose last acknowledgement said that they can relay. Older releases and nodes with a
-        # full disk cannot.
+        # The mask of the nodes whose last acknowledgement said that they can relay. A node with a full disk cannot.
         self.capable: NodeMask = 0
         # For each batch and each of its relays, the mask of the owners behind the relay and the keys of the write.
         self.in_flight: dict[BatchId, dict[NodeIndex, tuple[NodeMask, Sequence[bytes]]]] = {}

@@ -68,7 +68,7 @@ class ForwardServer:
         now: float,
         out: Effects,
     ) -> None:
-        flags, payload = frames.pack_forward_response(results, term, forward.flags)
+        flags, payload = frames.pack_forward_response(results, term)
         epoch = self._context.topology.epoch
         frame = pack_head(frames.FORWARD_ANSWER, space=0, batch=forward.batch, epoch=epoch, flags=flags) + payload
         if self._context.links.reachable() >> peer & 1:

@@ -21,7 +21,7 @@ Rows: TypeAlias = tuple[str, Sequence[bytes], Column, Column, int]
 _FIELD_TYPES = [str, int, int, list, list, list, int, bool, int]
 _BYTES, _OPTIONAL_BYTES = {bytes}, {bytes, type(None)}
 _WITH_TTL = b"life"
-# The prefixes of a scan's limit. Older releases ignore the first one.
+# The prefixes of a scan's limit. Without the first one, version 0.10.0 never stops a scan early.
 _RESUMABLE, _FORWARDS, _BACKWARDS = b"+", b">", b"<"
 
 
@@ -50,9 +50,10 @@ class Gets(_Request):
 class Scan(_Request):
     """A read of at most ``limit`` keys from ``start`` on, whose user keys begin with ``prefix``.
 
+    The response may stop early, after many expired records.
+
     Attributes:
-        partitions: The number of consecutive partitions that may be read. Older releases read only the first.
-        may_stop_early: Whether the sender accepts a response that stops after many expired records.
+        partitions: The number of consecutive partitions that may be read.
     """
 
     is_write: ClassVar[bool] = False
@@ -60,10 +61,9 @@ class Scan(_Request):
     prefix: bytes
     limit: int
     partitions: int
-    may_stop_early: bool = True
 
     def rows(self) -> Rows:
-        limit = b"%b%d" % (_RESUMABLE if self.may_stop_early else b"", self.limit)
+        limit = b"%b%d" % (_RESUMABLE, self.limit)
         return "scan", [self.start], [self.prefix], [limit], self.partitions - 1
 
 
@@ -202,7 +202,7 @@ def read_forward(payload: bytes) -> tuple[GroupRequest, bool]:
         if mark in (_FORWARDS, _BACKWARDS):
             request = OrderedScan(space, group, deadline_ms, keys[0], bound, limit, mark == _BACKWARDS)
         else:
-            request = Scan(space, group, deadline_ms, keys[0], bound, limit, 1 + number, mark == _RESUMABLE)
+            request = Scan(space, group, deadline_ms, keys[0], bound, limit, 1 + number)
     else:
         raise PeerProtocolError(f"a FORWARD has an invalid request of the kind {kind[:20]!r}")
     return request, may_relay

@@ -97,7 +97,6 @@ class ReadIndexReads:
         awaiting_confirmation: The reads that are waiting for a peer's response.
         unhedged: Those of them for which a further peer can be asked, from the oldest to the newest.
         confirmed: The reads that are waiting for the local replica to catch up.
-        read_index_peers: The peers that have announced READ_INDEX support on their current link.
     """
 
     def __init__(
@@ -117,7 +116,6 @@ class ReadIndexReads:
         # For each set of followers, the one that has responded first, and the time until which it is asked alone.
         self._fastest: dict[tuple[NodeIndex, ...], tuple[NodeIndex, float]] = {}
         self.confirmed: list[_Read] = []
-        self.read_index_peers: NodeMask = 0
 
     def begin(self, columns: RequestColumns, keys: Sequence[bytes], now: float, out: Effects) -> None:
         """Start a batch of gets. ``keys`` holds their engine keys."""
@@ -187,7 +185,7 @@ class ReadIndexReads:
     def _by_confirming_peers(self, group_ids: Iterable[int]) -> dict[tuple[NodeIndex, ...], list[int]]:
         """Sort groups by the peers that can each confirm a local read. A group without such peers needs its leader."""
         is_witness = self._topology.witnesses >> self._links.me & 1
-        usable = 0 if is_witness else self.read_index_peers & self._links.reachable()
+        usable = 0 if is_witness else self._links.reachable()
         batches: dict[tuple[NodeIndex, ...], list[int]] = {}
         for group_id in group_ids:
             group, voters = self._groups.get(group_id), self._topology.raft_voters[group_id]

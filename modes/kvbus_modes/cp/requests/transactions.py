@@ -95,7 +95,7 @@ def build_request(transaction: Transaction, keyspace: Keyspace, head: bytes, gro
         scoped_id = _TAG_LENGTH.pack(len(tag)) + tag + transaction.once
     keys = [*map(head.__add__, transaction.keys)]
     if transaction.retires_id:
-        # Every leader, even one of an older version, records the id if the transaction deletes a key that is missing.
+        # The leader records the id if the transaction deletes a key that is missing.
         keys.append(head + _UNUSED_KEY + cast("bytes", transaction.once))
         actions.append(_ACTION.pack(_DELETE, 0))
         expected.append(bytes(REVISION_BYTES))
