@@ -15,5 +15,5 @@ def no_anti_entropy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def as_learners(monkeypatch):
-    """Start the replicas of new Raft groups as learners, as earlier releases do."""
+    """Start the replicas of new Raft groups as learners, as a node does that cannot rule out lost votes."""
     monkeypatch.setattr("kvbus.cluster.readiness.Readiness.record_document", lambda *arguments: None)

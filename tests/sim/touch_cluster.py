@@ -1,9 +1,6 @@
-"""A simulated cluster whose members may run a release without ``touch``."""
-
-import pytest
+"""A simulated cluster with a keyspace of each kind that serves ``touch``."""
 
 from kvbus.core.keyspace import Keyspace
-from tests.sim.old_members import run_old_version
 from tests.sim.worlds import settled_world
 
 KEYSPACES = {
@@ -15,16 +12,3 @@ KEYSPACES = {
 
 def cluster(nodes=3, **settings):
     return settled_world(nodes, seed=1, partitions=4, keyspaces=KEYSPACES, run_seconds=4, **settings)
-
-
-@pytest.fixture
-def old(monkeypatch):
-    """Return the set of nodes that announce the features of the previous release at their next start."""
-    return run_old_version(monkeypatch, features=("incr",))
-
-
-def restart(world, *names):
-    for name in names:
-        world.kill(name)
-        world.start(name)
-    world.timeline.run(5)

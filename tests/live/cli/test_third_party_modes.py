@@ -9,7 +9,7 @@ from shutil import copy
 import pytest
 
 from kvbus.local.folder import ClusterFolder
-from tests.conformance import example_mode, released_example_mode
+from tests.conformance import example_mode, minimal_mode
 from tests.live.command_server import CommandServer
 from tests.live.local_cluster import run_kvbus
 from tests.live.ports import free_base_port
@@ -25,7 +25,7 @@ def kvbus(tmp_path, monkeypatch):
         "[kvbus.modes]\nprimary = my_mode:PrimaryPlugin\nreleased = my_old_mode:PrimaryPlugin\nbroken = absent:MODE\n"
     )
     copy(example_mode.__file__, site / "my_mode.py")
-    copy(released_example_mode.__file__, site / "my_old_mode.py")
+    copy(minimal_mode.__file__, site / "my_old_mode.py")
     with monkeypatch.context() as patch:
         patch.syspath_prepend(site)
         server = CommandServer()

@@ -1,4 +1,4 @@
-"""Every kind of forwarded request has the encoding that earlier releases use."""
+"""Every kind of forwarded request has the encoding that version 0.10.0 uses."""
 
 from __future__ import annotations
 

@@ -1,14 +1,9 @@
-"""The example mode as it was released before modes had capabilities. It must keep working unchanged."""
+"""A mode that declares no capabilities and has only the required methods."""
 
 from functools import partial
 
-from kvbus.core.commit_waiters import CommitWaiters
-from kvbus.core.keyspace import partition_of_key
-from kvbus.core.locator import Locator
-from kvbus.core.request import RequestColumns
-from kvbus.core.tick import Effects, Tick
 from kvbus.errors import ClientError, Conflict, ReadOnly, StaleEpoch
-from kvbus.ports.mode import Mode, ModeContext
+from kvbus.ports import CommitWaiters, Effects, Locator, Mode, ModeContext, RequestColumns, Tick, partition_of_key
 
 Answer = tuple[bytes, list[bytes] | None] | ClientError
 OPERATIONS = {"get": frozenset[str](), "put": frozenset({"ctx"}), "delete": frozenset({"ctx"})}
