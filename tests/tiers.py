@@ -23,7 +23,7 @@ _HEAVY = (
     "unit/core/test_placement.py",
     "unit/deployment/test_dashboards.py",
     "unit/deployment/test_kubernetes_manifests.py",
-    "unit/node/test_identity.py",
+    "unit/identity/test_identity.py",
     "unit/node/test_request_queue.py",
     "unit/runtime/test_read_files.py",
     "unit/runtime/test_standard_error.py",

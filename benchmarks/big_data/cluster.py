@@ -18,9 +18,9 @@ from benchmarks.harness.measurement import BenchmarkError, Sample
 from benchmarks.loads.mixed import DataSet, mixed_request
 from benchmarks.loads.open_loop import RATE, under_load
 from kvbus import ClientError
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
-from kvbus.wire.handshake import INCARNATION_SECONDS
 from kvbus_storage.options import EngineOptions
 from tests.live.polling import wait_for
 

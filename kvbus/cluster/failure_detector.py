@@ -19,13 +19,10 @@ from collections.abc import Sequence
 
 from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.wire.gossip_frames import NO_HEARTBEAT, Heartbeat
 
 SUSPECT_ROUNDS = 6
 DOWN_REPORTS = 2
-
-Heartbeat = tuple[int, int]
-"""A member's incarnation, which increases at every start, and a counter that increases in every gossip round."""
-NO_HEARTBEAT: Heartbeat = (0, 0)
 
 
 class FailureDetector:

@@ -13,7 +13,6 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from kvbus.cluster.loss_rules import DirectoryReport, holders, with_accepted_loss
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.core.links import Links
 from kvbus.core.quorum import majority, mask_of
@@ -22,6 +21,7 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Document
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import BadRequest, ClientError, NoQuorum
+from kvbus.identity.loss_rules import DirectoryReport, holders, with_accepted_loss
 from kvbus.ports.mode import DataState, Mode, ReplicaState
 
 QUERY, REPORT = 0x36, 0x37

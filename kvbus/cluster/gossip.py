@@ -2,35 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
 from random import Random
 
-from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
-from kvbus.cluster.rollback_detector import RollbackDetector
+from kvbus.cluster.failure_detector import FailureDetector
 from kvbus.core.topology import Topology
 from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
+from kvbus.identity.rollback_detector import RollbackDetector
+from kvbus.wire.gossip_frames import Digest
 
 GOSSIP_JOB = "gossip"
 FANOUT = 5
-
-
-@dataclass(frozen=True, slots=True)
-class Digest:
-    """The gossip message that a node sends in one round.
-
-    Attributes:
-        heartbeats: The highest known heartbeat of each member, by short id.
-        suspected: The members that the sender itself suspects.
-        report: The id of the sender's start and its synced LSN, or None if the digest has none.
-    """
-
-    sender: NodeIndex
-    heartbeats: Sequence[Heartbeat]
-    suspected: NodeMask
-    report: tuple[int, int] | None = None
 
 
 class Gossip:

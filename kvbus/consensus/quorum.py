@@ -3,7 +3,7 @@
 A *learner* is a replica that may have lost votes and entries, because its data directory is new, emptied or restored
 from an older copy. A quorum is either a majority of the members that consists only of voters, or all members. A new
 group can therefore bootstrap, but emptied replicas cannot decide anything while the others are unavailable. If
-they are a majority, they also wait for a decision (see :mod:`kvbus.cluster.loss_rules`).
+they are a majority, they also wait for a decision (see :mod:`kvbus.identity.loss_rules`).
 
 A member whose log contradicts the group's *abstains*: it stays apart until the operator empties it. It then has nothing
 to contribute, so "all members" already leaves it out, provided that the others are a majority.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NewType, TypeAlias
+from typing import NamedTuple, NewType, TypeAlias
 
 NodeIndex = NewType("NodeIndex", int)
 """A node's short id, which is its index in the topology's list of members. An id is never reused.
@@ -24,3 +24,11 @@ Lsn = NewType("Lsn", int)
 
 BatchId = NewType("BatchId", int)
 """The id of a batch in flight at its coordinator. A node never reuses an id, even after a restart."""
+
+
+class Position(NamedTuple):
+    """A point in the life of a data directory: a start of its node, and an LSN that was synced during that start."""
+
+    incarnation: int
+    start_id: int
+    lsn: int

@@ -1,6 +1,7 @@
 """The metadata in a data directory: the node's identity (``node.json``) and the topology (``topology.json``).
 
-:mod:`kvbus.node.identity` explains the incarnation and the epoch lease. A *voter id* identifies the node's Paxos state.
+:mod:`kvbus.identity.node_file` explains the incarnation and the epoch lease. A *voter id* identifies the node's Paxos
+state.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import with_cp_modes
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, DivergenceError, ReadOnly
+from kvbus.identity.handshake import Handshake
+from kvbus.identity.node_file import IdentityFile, NodeIdentity, do_not_wait
+from kvbus.identity.peer_positions import PeerPositionsFile
 from kvbus.node.assembly import Assembly, has_keys, layout, with_layout, without_later_members
 from kvbus.node.backup.adoption import lists_new_addresses, with_file_addresses
-from kvbus.node.identity import IdentityFile, NodeIdentity, do_not_wait
-from kvbus.node.peer_positions import PeerPositionsFile
 from kvbus.node.shutdown_state import save_states, take_states
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
 from kvbus.ports.disk import NEW_CLUSTER_NAME, HeldDisk
 from kvbus.ports.engine import Engine
 from kvbus.ports.raft_log import HardState, ReservedVotes
 from kvbus.system.shell_quoting import shell_word
-from kvbus.wire.handshake import Handshake
 
 Join = Callable[[Sequence[str], str, str], tuple[Document, str]]
 """Asks one of the members at the given client addresses to admit this node.

@@ -13,7 +13,7 @@ from struct import pack
 from zlib import crc32
 
 from kvbus.core.columns import pack_full_column, unpack_full_column
-from kvbus.node.identity import NodeIdentity
+from kvbus.identity.node_file import NodeIdentity
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import Engine
 from kvbus.store.disk_reserve import reserve_of

@@ -20,7 +20,7 @@ from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.topology.document import FIRST_EPOCH, Document, LaterVersionError, decode_document, json_with_documents
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.node.identity import checksum_of
+from kvbus.identity.node_file import checksum_of
 from kvbus.ports.disk import Folder, HeldDisk
 from kvbus.store.reserved_file import ReservedFile
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.node.identity import IDENTITY_NAME, NodeIdentity, read_identity
+from kvbus.identity.node_file import IDENTITY_NAME, NodeIdentity, read_identity
 from kvbus.node.topology_file import TOPOLOGY_NAME, read_paxos_state
 from kvbus.ports.disk import Folder
 from kvbus.ports.engine_tools import Damage, EngineTools, FileReport

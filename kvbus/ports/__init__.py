@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from kvbus.core.topology import Member, Topology
     from kvbus.core.types import Epoch, Lsn, NodeIndex, NodeMask
     from kvbus.ports.background_sync import BackgroundSync, Rollback, Syncer
+    from kvbus.ports.directory import DirectoryState
     from kvbus.ports.disk import AppendFile, Disk, Folder, FolderDisk, ReadFile
     from kvbus.ports.engine import (
         Engine,
@@ -66,6 +67,7 @@ __all__ = [
     "CommitWaiters",
     "Damage",
     "DataState",
+    "DirectoryState",
     "Disk",
     "Effects",
     "Engine",
@@ -144,6 +146,7 @@ _NAMES_BY_MODULE = {
     "kvbus.core.topology": ("Member", "Topology"),
     "kvbus.core.types": ("Epoch", "Lsn", "NodeIndex", "NodeMask"),
     "kvbus.ports.background_sync": ("BackgroundSync", "Rollback", "Syncer"),
+    "kvbus.ports.directory": ("DirectoryState",),
     "kvbus.ports.disk": ("AppendFile", "Disk", "Folder", "FolderDisk", "ReadFile"),
     "kvbus.ports.engine": (
         "Engine",

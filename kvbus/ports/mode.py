@@ -21,12 +21,12 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.core.metrics import Metrics
 from kvbus.core.pacing import Pacer
-from kvbus.core.remains import Remains
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.topology import Topology
 from kvbus.core.transaction import MAX_BYTES
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES
 from kvbus.core.types import NodeIndex, NodeMask
+from kvbus.ports.directory import DirectoryState
 from kvbus.ports.engine import Engine
 from kvbus.ports.export import Exporter
 from kvbus.ports.raft_log import ReservedVotes
@@ -138,26 +138,12 @@ class ModeContext:
     """Returns whether the members' clocks differ by half an hour or more, while this node's time is unconfirmed."""
     start_id: int = 0
     """A random number of 63 bits. Unlike ``incarnation``, it differs between two starts from the same disk image."""
-    is_history_confirmed: Callable[[], bool] = lambda: True
-    """Returns whether every other member has confirmed that this node did not start from an outdated disk image.
-
-    Until then, a lost start may already have continued from ``hold_floor``.
-    """
+    directory: DirectoryState = field(default_factory=DirectoryState)
+    """What the node knows about the history of its data directory."""
     reserved_votes: ReservedVotes = field(default_factory=ReservedVotes)
     """The storage for Raft votes while the engine's disk is full."""
-    is_adopting: Callable[[], bool] = lambda: False
-    """Returns whether the cluster was restored from disk images, and has not yet agreed on the newest topology."""
     awaits_time: Callable[[], bool] = lambda: False
     """Returns whether the node has just started, and holds its clients' requests until it has compared its clock."""
-    restored_at_ms: Callable[[], int] = lambda: 0
-    """Returns 0, unless the node is being rebuilt because it has gone back in time.
-
-    The result is then a Unix time. The node's versions from before that time may have been deleted since.
-    """
-    restored_in: int = 0
-    """The incarnation that started at ``restored_at_ms``. It dates the node's own writes without a clock."""
-    may_vote: Callable[[int, Remains], bool] = lambda group, remains: True
-    """Returns whether a Raft replica may take part in an election, which it may not while data could be lost."""
     first_epoch: int = 0
     """If it is not 0, the lowest version epoch of this start, which then does not follow from ``incarnation``.
 

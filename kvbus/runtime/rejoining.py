@@ -15,7 +15,7 @@ from typing import cast
 
 from kvbus.config.loader import NodeConfig
 from kvbus.errors import ClientError
-from kvbus.node.identity import IdentityFile, NodeIdentity
+from kvbus.identity.node_file import IdentityFile, NodeIdentity
 from kvbus.node.topology_file import TopologyFile
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.joining import request_member

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 
 from kvbus.core.quorum import mask_of
 from kvbus.core.types import NodeIndex
+from kvbus.identity.handshake import Refusal
 from kvbus.sim.process import Process
-from kvbus.wire.handshake import Refusal
 from kvbus.wire.hello import Hello
 
 

@@ -2,22 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from struct import Struct
 from typing import cast
 from zlib import crc32
 
-from kvbus.cluster.failure_detector import NO_HEARTBEAT, Heartbeat
-from kvbus.cluster.gossip import Digest
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 from kvbus.errors import PeerProtocolError
 
 GOSSIP_VERSION = 1
+
+Heartbeat = tuple[int, int]
+"""A member's incarnation, which increases at every start, and a counter that increases in every gossip round."""
+NO_HEARTBEAT: Heartbeat = (0, 0)
 
 _HEAD = Struct("<BBHH8s")
 _HEARTBEAT = Struct("<IQ")
 _REPORT = Struct("<QQ")
 _CHECKSUM = Struct("<I")
+
+
+@dataclass(frozen=True, slots=True)
+class Digest:
+    """The gossip message that a node sends in one round.
+
+    Attributes:
+        heartbeats: The highest known heartbeat of each member, by short id.
+        suspected: The members that the sender itself suspects.
+        report: The id of the sender's start and its synced LSN, or None if the sender omits them.
+    """
+
+    sender: NodeIndex
+    heartbeats: Sequence[Heartbeat]
+    suspected: NodeMask
+    report: tuple[int, int] | None = None
 
 
 class DigestCodec:

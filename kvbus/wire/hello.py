@@ -11,7 +11,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, FailFast, Field, StrictBool, StrictStr, TypeAdapter, ValidationError
 
-from kvbus.cluster.rollback_detector import Position
+from kvbus.core.types import Position
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.cbor import CborError, decode_map, dumps
 from kvbus.wire.peer_frames import FILLS, HELLO, MAX_HELLO_BYTES, WELCOME

@@ -6,8 +6,8 @@ from random import Random
 from time import monotonic, sleep
 
 from kvbus import Client
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from kvbus.local.launch import readiness
-from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.polling import wait_for
 
 KEYS = [b"%05d" % number for number in range(8000)]

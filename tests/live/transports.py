@@ -11,12 +11,12 @@ from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.features import REQUIRED
 from kvbus.core.types import NodeIndex
+from kvbus.identity.handshake import Handshake
 from kvbus.node.flow_control.request_queue import TICK_COST, RequestQueue
 from kvbus.ports.mode import Limits
 from kvbus.runtime.transport.zmq_transport import Addresses, ClientSide, NetworkSettings, PeerSide, ZmqTransport
 from kvbus.system.dns import Resolve, resolve
 from kvbus.wire.client_requests import RequestParser
-from kvbus.wire.handshake import Handshake
 from kvbus.wire.hello import Hello
 from kvbus.wire.peer_frames import PEER_PROTOCOL_VERSION
 from tests.live.polling import wait_for

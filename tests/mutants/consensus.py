@@ -6,12 +6,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from kvbus.cluster.readiness import Readiness
 from kvbus.consensus import quorum
 from kvbus.consensus.group import Group
 from kvbus.consensus.leader import LeaderState
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse, Message, Output, VoteResponse
 from kvbus.core.types import Lsn, NodeIndex
+from kvbus.identity.readiness import Readiness
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.raft import entries, snapshots
 from kvbus_modes.cp.replicas import Replicas

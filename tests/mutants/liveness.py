@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.cluster.growth import keeps_quorums
-from kvbus.cluster.readiness import Readiness
 from kvbus.consensus.group import Group
 from kvbus.core.health.hang_detector import HangDetector
 from kvbus.core.health.probation import Probation, capped
 from kvbus.core.health.round_trips import RoundTrips
+from kvbus.identity.readiness import Readiness
 from kvbus.torture.plan import LIVENESS
 from tests.mutants.planting import Mutant, replace_function, replace_method
 

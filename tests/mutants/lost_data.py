@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvbus.cluster import loss_monitor, loss_rules
-from kvbus.cluster.loss_rules import GroupEvidence
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.losses import GroupLoss, Losses
+from kvbus.identity import loss_monitor, loss_rules
+from kvbus.identity.loss_rules import GroupEvidence
 from kvbus_modes.cp.raft.loss_guard import LossGuard
 from tests.mutants.planting import Mutant, replace_function, replace_method
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from kvbus.cluster.rollback_detector import Position, RollbackDetector
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
 from kvbus.core.topology import changes, lineage
+from kvbus.core.types import Position
+from kvbus.identity.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
+from kvbus.identity.node_file import IdentityFile
+from kvbus.identity.rollback_detector import RollbackDetector
 from kvbus.node.backup import adoption
-from kvbus.node.identity import IdentityFile
 from kvbus.torture.plan import SWARM
-from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
 from kvbus_storage.log import format as log_format
 from tests.mutants.planting import Mutant, replace_constant, replace_function, replace_method
 
@@ -113,7 +114,7 @@ MUTANTS = [
     ),
     Mutant(
         "clone-is-accepted", "a clone displaces a running member", clone_is_accepted,
-        test="tests/unit/wire/test_handshake_rules.py::test_second_process_of_a_linked_member_is_refused",
+        test="tests/unit/identity/test_handshake_rules.py::test_second_process_of_a_linked_member_is_refused",
     ),
     Mutant(
         "diverged-is-awaited", "a diverged node takes the majority down", diverged_member_is_awaited,

@@ -9,8 +9,7 @@ from typing import Any
 from kvbus.core import commit_waiters, quorum
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeIndex
-from kvbus.node import identity
-from kvbus.node.identity import IdentityFile, NodeIdentity
+from kvbus.identity.node_file import IdentityFile, NodeIdentity
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.disk_file import MemoryFile
 from kvbus_modes.ap import frames
@@ -88,7 +87,7 @@ def replay_skipped() -> None:
 
 def epoch_reused() -> None:
     """After a crash, a node reuses its previous incarnation and therefore its previous epochs."""
-    original = identity.IdentityFile.start
+    original = IdentityFile.start
 
     def start(self: IdentityFile, *given: Any, **options: Any) -> NodeIdentity:
         identity = original(self, *given, **options)
@@ -96,7 +95,7 @@ def epoch_reused() -> None:
         self.save(replace(again, epoch_range_start=None))
         return again
 
-    replace_method(identity.IdentityFile, "start", start)
+    replace_method(IdentityFile, "start", start)
 
 
 def failed_index_acknowledged() -> None:

@@ -66,24 +66,26 @@ AREAS = {
         tests=("unit/storage",),
     ),
     "identity": Area(
-        files=("kvbus/node/identity.py", "kvbus/wire/handshake.py", "kvbus/core/authorization.py"),
+        files=("kvbus/identity/node_file.py", "kvbus/identity/handshake.py", "kvbus/core/authorization.py"),
         tests=(
-            *_in("unit/node", "test_adoption test_data_directory test_identity test_identity_fields test_node"),
+            *_in("unit/node", "test_adoption test_data_directory test_node"),
             "unit/core/test_authorization.py",
             "unit/runtime/test_topology_offer.py",
-            *_in("unit/wire", "test_handshake test_handshake_rules"),
+            *_in("unit/identity", "test_handshake test_handshake_rules test_identity test_identity_fields"),
             *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
         ),
     ),
     "losses": Area(
         files=(
-            *_in("kvbus/cluster", "force_remove loss_monitor loss_rules"),
+            "kvbus/cluster/force_remove.py",
+            *_in("kvbus/identity", "loss_monitor loss_rules"),
             "kvbus/core/backup/revisions.py",
             "kvbus/core/topology/losses.py",
             "modes/kvbus_modes/cp/raft/loss_guard.py",
         ),
         tests=(
-            *_in("unit/cluster", "test_force_remove test_loss_monitor test_loss_rules"),
+            "unit/cluster/test_force_remove.py",
+            *_in("unit/identity", "test_loss_monitor test_loss_rules"),
             "unit/core/test_revisions.py",
             "sim/cluster/test_force_remove.py",
             "unit/cp/test_loss_guard.py",

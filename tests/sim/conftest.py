@@ -16,4 +16,4 @@ def no_anti_entropy(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def as_learners(monkeypatch):
     """Start the replicas of new Raft groups as learners, as a node does that cannot rule out lost votes."""
-    monkeypatch.setattr("kvbus.cluster.readiness.Readiness.record_document", lambda *arguments: None)
+    monkeypatch.setattr("kvbus.identity.readiness.Readiness.record_document", lambda *arguments: None)

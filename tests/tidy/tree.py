@@ -23,7 +23,7 @@ PURE_PACKAGES = (
     "kvbus/store",
     "modes/kvbus_modes",
 )
-IMPURE_MODULES = ("kvbus/node/data_directory.py", "kvbus/node/identity.py", "kvbus/node/topology_file.py")
+IMPURE_MODULES = ("kvbus/node/data_directory.py", "kvbus/identity/node_file.py", "kvbus/node/topology_file.py")
 """The exceptions in ``PURE_PACKAGES``. They generate random ids unless the caller passes a generator."""
 _LEFT_OUT = ("node_modules", "dist", "build", "__pycache__")
 

@@ -1,9 +1,9 @@
 """The part of a topology document that records lost data, and the operator's consent to continue without it.
 
 A cluster that has never lost a majority of any partition's replicas has no such records.
-:mod:`kvbus.cluster.loss_rules` decides them. They name a data directory by a *directory id*, which changes whenever the
-directory is emptied, is restored or loses the end of its log. A record therefore never applies to a later loss of the
-same member.
+:mod:`kvbus.identity.loss_rules` decides them. They name a data directory by a *directory id*, which changes whenever
+the directory is emptied, is restored or loses the end of its log. A record therefore never applies to a later loss of
+the same member.
 """
 
 from __future__ import annotations

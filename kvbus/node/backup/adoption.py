@@ -16,10 +16,10 @@ from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
 from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.errors import ConfigError
-from kvbus.node.identity import IDENTITY_NAME, IdentityFile, NodeIdentity
+from kvbus.identity.handshake import KnownPeer
+from kvbus.identity.node_file import IDENTITY_NAME, IdentityFile, NodeIdentity
 from kvbus.node.topology_file import ReservedSpace, TopologyFile
 from kvbus.ports.disk import HeldDisk
-from kvbus.wire.handshake import KnownPeer
 
 _NO_STAMP = "adopted"
 """No disk has this stamp, so the directory starts as a copy."""

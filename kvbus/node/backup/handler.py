@@ -11,7 +11,6 @@ from functools import partial
 from math import ceil
 from typing import cast
 
-from kvbus.cluster.loss_monitor import LossMonitor
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace, keyspace_dropped
 from kvbus.core.keyspace_settings import non_default_settings
@@ -20,6 +19,7 @@ from kvbus.core.pacing import WorkKind
 from kvbus.core.request import Call, NodeRequest
 from kvbus.core.tick import Effects, Tick
 from kvbus.errors import BadRequest, Corrupt, CorruptionError, Overloaded, StaleEpoch, UnknownKeyspace, Unsupported
+from kvbus.identity.loss_monitor import LossMonitor
 from kvbus.node.backup.pins import PageReader, Pin
 from kvbus.ports.export import CorruptionHandler, Exporter, LongPauser, PauseEnded, PinRequest, Prepared, Salvager
 from kvbus.ports.mode import Mode, ModeContext

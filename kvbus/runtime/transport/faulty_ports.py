@@ -17,12 +17,12 @@ import zmq
 from kvbus.core.faults.link_rules import FaultyDirection
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex
+from kvbus.identity.handshake import Handshake
 from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.faults import LinkFaults
 from kvbus.runtime.transport.gossip_port import GossipPort
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
 from kvbus.runtime.transport.sockets import Log, SocketSettings
-from kvbus.wire.handshake import Handshake
 from kvbus.wire.peer_frames import MAX_FRAMES, encode_refusal
 
 _REASON = "the link is down because of an injected network partition; run kvbus heal to restore it"

@@ -13,7 +13,7 @@ from random import Random
 from typing import NamedTuple, cast
 
 from kvbus.core.types import NodeIndex
-from kvbus.node.peer_positions import SAVE_SECONDS
+from kvbus.identity.peer_positions import SAVE_SECONDS
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.process import Process
 from kvbus.sim.world import World

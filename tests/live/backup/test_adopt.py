@@ -17,9 +17,9 @@ import tomli_w
 from kvbus import Client, LockLost
 from kvbus.config.schema import read_toml
 from kvbus.errors import KvbusError
+from kvbus.identity.node_file import IdentityFile
 from kvbus.local.folder import ClusterFolder
 from kvbus.local.launch import readiness
-from kvbus.node.identity import IdentityFile
 from kvbus.runtime.disk.os_disk import OsDisk
 from tests.live.bulk_data import empty_directory, wait_until_filled
 from tests.live.local_cluster import local_cluster, run_kvbus, unstarted_cluster

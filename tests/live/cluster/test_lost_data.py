@@ -11,8 +11,8 @@ import pytest
 
 from kvbus import Client
 from kvbus.errors import KvbusError, NoQuorum
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from kvbus.local.launch import readiness
-from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.backups import BANK, contents, fill, partitions
 from tests.live.cluster_commands import kvbus, run_on
 from tests.live.local_cluster import local_cluster, run_kvbus

@@ -11,7 +11,7 @@ from time import sleep
 import pytest
 
 from kvbus import Client
-from kvbus.wire.handshake import INCARNATION_SECONDS
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from tests.live.cluster_commands import kvbus
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.ports import free_base_port

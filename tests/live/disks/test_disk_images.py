@@ -13,9 +13,9 @@ import pytest
 
 from kvbus.client import Client
 from kvbus.errors import ClientError
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from kvbus.local.launch import readiness
 from kvbus.ports.disk import NEW_CLUSTER_NAME
-from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live.local_cluster import run_kvbus, unstarted_cluster
 from tests.live.polling import wait_for
 from tests.live.private_mounts import PrivateMounts, make_image, need_images

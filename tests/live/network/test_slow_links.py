@@ -14,9 +14,9 @@ import pytest
 
 from kvbus.config.data_centres import Sites
 from kvbus.errors import RequestTimeout
+from kvbus.identity.handshake import INCARNATION_SECONDS
 from kvbus.local.launch import readiness
 from kvbus.local.temporary import TemporaryCluster
-from kvbus.wire.handshake import INCARNATION_SECONDS
 from tests.live import polling
 from tests.live.private_mounts import need_tools
 

@@ -1,7 +1,7 @@
 """Copies of a node without peers take their version epochs from the clock."""
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.node.identity import IdentityFile
+from kvbus.identity.node_file import IdentityFile
 from kvbus.testing.harness.simulated import SimulatedCluster
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvbus.cluster.rollback_detector import MAX_STARTS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import NO_LOSSES, Outcome
 from kvbus.errors import NoQuorum
+from kvbus.identity.rollback_detector import MAX_STARTS
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from tests.sim import lost_data_commands

@@ -5,8 +5,8 @@ from copy import deepcopy
 
 import pytest
 
-from kvbus.cluster.rollback_detector import RollbackDetector
 from kvbus.core.keyspace import Keyspace
+from kvbus.identity.rollback_detector import RollbackDetector
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.membership import KEYS, end_moves
 from tests.sim.node_requests import ask, order, refusal

@@ -2,9 +2,9 @@
 
 import pytest
 
+from kvbus.identity.handshake import Handshake
 from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.swarm.losses import Losses
-from kvbus.wire.handshake import Handshake
 from tests.sim.membership import end_moves, world_of, write
 
 

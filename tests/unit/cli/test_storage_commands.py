@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
-from kvbus.node.identity import IdentityFile, NodeIdentity
+from kvbus.identity.node_file import IdentityFile, NodeIdentity
 from kvbus.runtime.disk.os_disk import OfflineFolder, OsDisk
 from kvbus.sim.disk import MemoryDisk
 from tests.unit.storage.lsm_files import flip_file_byte

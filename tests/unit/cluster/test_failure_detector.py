@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from kvbus.cluster.failure_detector import FailureDetector, Heartbeat
+from kvbus.cluster.failure_detector import FailureDetector
 from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex
+from kvbus.wire.gossip_frames import Heartbeat
 
 ME, ACCUSED, FIRST, SECOND = map(NodeIndex, range(4))
 DOWN = MemberHealth("down", (FIRST, SECOND))

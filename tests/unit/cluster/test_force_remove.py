@@ -6,11 +6,11 @@ from functools import partial
 import pytest
 
 from kvbus.cluster.force_remove import ForceRemoval, Report
-from kvbus.cluster.loss_rules import with_consent
 from kvbus.core.links import Links
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import Move
 from kvbus.errors import BadRequest
+from kvbus.identity.loss_rules import with_consent
 from tests.unit.core.members import member
 
 EPOCH, MEMBERS = 5, 7

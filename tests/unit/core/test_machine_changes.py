@@ -10,10 +10,11 @@ import pytest
 
 from kvbus.client.machine.coordinators import Coordinators
 from kvbus.client.machine.routing import RoutingTable
-from kvbus.cluster.gossip import Digest, Gossip
+from kvbus.cluster.gossip import Gossip
 from kvbus.core.topology import Member, Topology, changes
 from kvbus.core.topology.document import Entry
 from kvbus.errors import BadRequest
+from kvbus.wire.gossip_frames import Digest
 
 
 def nodes(machines, per_machine):

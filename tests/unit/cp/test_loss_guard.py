@@ -9,6 +9,7 @@ from kvbus.consensus.log import GroupLog
 from kvbus.core.tick import Effects
 from kvbus.core.topology.losses import GroupLoss, Losses, Outcome
 from kvbus.errors import DivergenceError
+from kvbus.ports import DirectoryState
 from kvbus_modes.cp.raft.loss_guard import LossGuard
 from tests.unit.consensus.stepped_replica import GROUP, Replica
 
@@ -34,7 +35,9 @@ def guarded(
     topology = SimpleNamespace(
         state=SimpleNamespace(losses=losses), witnesses=int(is_witness), raft_owners={GROUP: (0, 1, 2)}
     )
-    context = SimpleNamespace(me=0, topology=topology, engine=replica.engine, is_copy=is_copy, may_vote=lambda *_: True)
+    context = SimpleNamespace(
+        me=0, topology=topology, engine=replica.engine, is_copy=is_copy, directory=DirectoryState()
+    )
     return LossGuard(context, {GROUP: replica.group}), replica
 
 

@@ -6,8 +6,8 @@ from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Metrics
 from kvbus.core.topology import Member, Topology
+from kvbus.identity.node_file import NodeIdentity
 from kvbus.node.assembly import assemble
-from kvbus.node.identity import NodeIdentity
 from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings

@@ -11,13 +11,13 @@ import pytest
 from kvbus.config.loader import NodeConfig
 from kvbus.core.topology.changes import add_member, set_weight
 from kvbus.errors import ConfigError, CorruptionError
+from kvbus.identity.handshake import Handshake
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.handshake import Handshake
 from tests.sim.worlds import founding_disk
+from tests.unit.identity.greetings import OWN
 from tests.unit.node.founders import FIRST, FOUNDERS, WALL_MS, Members, member
-from tests.unit.wire.greetings import OWN
 
 
 def start(disk: MemoryDisk, config: NodeConfig, members: Members) -> DataDirectory:

@@ -14,11 +14,11 @@ from kvbus.config.loader import load_config
 from kvbus.core.topology import Member, Topology, changes
 from kvbus.core.topology.member import MemberHealth
 from kvbus.errors import ClientError, ConfigError
+from kvbus.identity.handshake import KnownPeer
+from kvbus.identity.node_file import IdentityFile
 from kvbus.node.data_directory import DataDirectory
-from kvbus.node.identity import IdentityFile
 from kvbus.runtime import rejoining, server
 from kvbus.runtime.disk.os_disk import OsDisk
-from kvbus.wire.handshake import KnownPeer
 
 
 def member(name):

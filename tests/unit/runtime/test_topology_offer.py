@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 from kvbus.core.tick import Tick
 from kvbus.core.topology.changes import add_member
+from kvbus.identity.handshake import Handshake
 from kvbus.runtime.transport.peer_port import PeerPort, PeerSocket
-from kvbus.wire.handshake import Handshake
-from tests.unit.wire.greetings import OWN, topology
+from tests.unit.identity.greetings import OWN, topology
 
 
 class Socket:

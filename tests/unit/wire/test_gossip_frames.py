@@ -8,10 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvbus.cluster.gossip import Digest
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
-from kvbus.wire.gossip_frames import DigestCodec
+from kvbus.wire.gossip_frames import Digest, DigestCodec
 
 CODEC = DigestCodec("demo", "agreed")
 DIGEST = Digest(NodeIndex(1), [(0, 0), (7, 12), (9, 4)], 0b101)

@@ -1,4 +1,4 @@
-"""Applies the topology's decisions about lost data (see :mod:`kvbus.cluster.loss_rules`) to this node's replicas.
+"""Applies the topology's decisions about lost data (see :mod:`kvbus.identity.loss_rules`) to this node's replicas.
 
 A group that continues after a loss does so in a term above all earlier ones. A volume that returns later can therefore
 detect that its log predates the loss. If that log has writes that the group lacks, they may be the last
@@ -51,7 +51,7 @@ class LossGuard:
         log, loss = self._groups[group_id].log, self._topology.state.losses.groups.get(group_id)
         if loss is not None and (log.term < loss.term or self._must_discard(log, loss)):
             return False
-        return self._context.may_vote(group_id, self._remains_of(log))
+        return self._context.directory.may_vote(group_id, self._remains_of(log))
 
     def poll(self, now: float, output: Output, out: Effects) -> None:
         """Bring the replicas into line with the decisions. On a full disk, the next poll tries again."""

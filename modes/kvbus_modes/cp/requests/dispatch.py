@@ -656,7 +656,7 @@ class Dispatcher:
             return f"no quorum: {reachable} and {needed} {'is' if needed == 1 else 'are'} needed"
         absent = ", ".join(topology.names(topology.member_mask & ~self._links.reachable()))
         if absent and (group is None or group.log.learner_generation):
-            # A new or rebuilt group may need members that have no replica of it (see :mod:`kvbus.cluster.loss_rules`).
+            # A new or rebuilt group may need members that have no replica of it (see :mod:`kvbus.identity.loss_rules`).
             return f"{reachable}, but no Raft leader is known, and the election may be waiting for {absent} to start"
         return f"{reachable}, but no Raft leader is known"
 

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvbus.cluster.loss_monitor import Directory, LossMonitor
-from kvbus.cluster.loss_rules import DirectoryReport
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.remains import Remains
 from kvbus.core.topology import Topology, switch
 from kvbus.core.topology.changes import force_remove_members
 from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
 from kvbus.errors import BadRequest
+from kvbus.identity.loss_monitor import DirectoryFacts, LossMonitor
+from kvbus.identity.loss_rules import DirectoryReport
 from kvbus.plugins import capabilities_of, mode_plugin
 from tests.unit.core.members import member
 
@@ -54,7 +54,9 @@ class Node:
             unmet_members=lambda: self.unmet,
         )
         has_replacements = is_emptied or restore == "copy"
-        directory = Directory("d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements, False)
+        directory = DirectoryFacts(
+            "d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements, False
+        )
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
         self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory)
 

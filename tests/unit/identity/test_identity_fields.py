@@ -5,13 +5,13 @@ from dataclasses import fields, replace
 
 import pytest
 
-from kvbus.cluster.rollback_detector import Position
+from kvbus.core.types import Position
 from kvbus.errors import ConfigError
-from kvbus.node.identity import IDENTITY_NAME, IdentityFile, NodeIdentity
+from kvbus.identity.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
+from kvbus.identity.node_file import IDENTITY_NAME, IdentityFile, NodeIdentity
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
-from tests.unit.wire.greetings import OWN
+from tests.unit.identity.greetings import OWN
 
 CLOCK, AHEAD = 1000, MAX_INCARNATIONS_AHEAD
 """The incarnation that the clock gives, and the most that a node with a correct clock can be ahead of it."""

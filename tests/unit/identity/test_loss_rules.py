@@ -5,7 +5,12 @@ from dataclasses import replace
 import pytest
 
 from kvbus.cluster.force_remove import Report, decode_report
-from kvbus.cluster.loss_rules import (
+from kvbus.core.keyspace import Keyspace
+from kvbus.core.remains import Remains
+from kvbus.core.topology import Member, Topology
+from kvbus.core.topology.document import Move, decode_document
+from kvbus.core.topology.losses import NO_LOSSES, Consent, GroupLoss, Losses, Outcome
+from kvbus.identity.loss_rules import (
     DirectoryReport,
     GroupEvidence,
     is_accounted_for,
@@ -17,11 +22,6 @@ from kvbus.cluster.loss_rules import (
     with_emptied_partitions,
     with_unused_groups,
 )
-from kvbus.core.keyspace import Keyspace
-from kvbus.core.remains import Remains
-from kvbus.core.topology import Member, Topology
-from kvbus.core.topology.document import Move, decode_document
-from kvbus.core.topology.losses import NO_LOSSES, Consent, GroupLoss, Losses, Outcome
 
 LOST, RETURNED, INCOMPLETE, ACCEPTED = Outcome
 EPOCH = 7

@@ -11,9 +11,6 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
-from kvbus.cluster import loss_rules
-from kvbus.cluster.loss_rules import DirectoryReport, GroupEvidence
-from kvbus.cluster.readiness import Readiness
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.tags import key_partition
@@ -23,6 +20,9 @@ from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.core.topology.losses import Losses, Outcome
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest
+from kvbus.identity import loss_rules
+from kvbus.identity.loss_rules import DirectoryReport, GroupEvidence
+from kvbus.identity.readiness import Readiness
 from kvbus.ports.mode import Mode, ModeContext
 
 _POLL_SECONDS = 0.5
@@ -30,7 +30,7 @@ _WAIT_SECONDS = 5.0
 """How long a node waits for a member to learn of its own loss, from a further peer or from a newer topology."""
 
 
-class Directory(NamedTuple):
+class DirectoryFacts(NamedTuple):
     """What a node knows about its own data directory.
 
     Attributes:
@@ -61,7 +61,7 @@ class LossMonitor:
         modes: Mapping[str, Mode],
         capabilities: Mapping[str, Capabilities],
         readiness: Readiness,
-        directory: Directory,
+        directory: DirectoryFacts,
     ) -> None:
         self._me, self._topology, self._links = context.me, context.topology, context.links
         self._keyspaces, self._is_copy = context.keyspaces, context.is_copy

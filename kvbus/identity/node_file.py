@@ -36,7 +36,7 @@ that no peer has seen, so the node then continues at the limit, as a copy does.
 After a wrong clock, the limit is no bound. The new or restored directory then restarts 256 above the highest
 incarnation that a peer has seen.
 
-A disk image has the stamp of the original, so only the peers can reveal it (:mod:`kvbus.cluster.rollback_detector`).
+A disk image has the stamp of the original, so only the peers can reveal it (:mod:`kvbus.identity.rollback_detector`).
 The node then restarts as a copy, above the incarnation that the peer has seen and not below that of the clock.
 """
 
@@ -50,12 +50,13 @@ from typing import TypeVar, cast
 from uuid import uuid4
 from zlib import crc32
 
-from kvbus.cluster.rollback_detector import MAX_STARTS, Position
 from kvbus.core.backup.advice import RECOVERY_ADVICE
+from kvbus.core.types import Position
 from kvbus.errors import ConfigError, CorruptionError
+from kvbus.identity.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
+from kvbus.identity.rollback_detector import MAX_STARTS
 from kvbus.ports.disk import NEW_CLUSTER_NAME, Folder, HeldDisk
 from kvbus.ports.raft_log import HardState
-from kvbus.wire.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer
 
 # The logger's name is a field of every log line, so it does not follow the module's path.
 logger = logging.getLogger("kvbus.identity")
@@ -169,7 +170,7 @@ class NodeIdentity:
     has_met_founders: bool = False
     """See :mod:`kvbus.cluster.paxos`. A copied directory resets it, as it does its voter id."""
     unchecked_since_ms: int = 0
-    """See :class:`kvbus.cluster.rollback_detector.RollbackDetector`."""
+    """See :class:`kvbus.identity.rollback_detector.RollbackDetector`."""
     unchecked_incarnation: int = 0
     """The incarnation of the start at ``unchecked_since_ms``, if that is set."""
     first_epoch: int = 0

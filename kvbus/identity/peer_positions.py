@@ -1,4 +1,4 @@
-"""``peers.state``, which stores the latest LSN that each peer has reported. See :mod:`kvbus.cluster.rollback_detector`.
+"""``peers.state``, which stores the latest LSN that each peer has reported. See :mod:`.rollback_detector`.
 
 The reports change every second, so the node writes this file in the background. ``node.json`` has the start to which
 each report belongs. The loss of this file only weakens the node's evidence. Source: FORMATS.md, "Node metadata files".
@@ -11,7 +11,7 @@ from contextlib import suppress
 from struct import Struct
 from zlib import crc32
 
-from kvbus.cluster.rollback_detector import Position
+from kvbus.core.types import Position
 from kvbus.ports.disk import Disk
 
 SAVE_SECONDS = 1.0

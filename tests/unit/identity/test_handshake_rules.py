@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from kvbus.cluster.rollback_detector import Position, RollbackDetector
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.changes import add_member, force_remove_members
 from kvbus.core.topology.features import REQUIRED
 from kvbus.core.topology.lineage import lineage_of, translate_id
-from kvbus.wire.handshake import MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer, Refusal
-from tests.unit.wire.greetings import OWN, topology
+from kvbus.core.types import Position
+from kvbus.identity.handshake import MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer, Refusal
+from kvbus.identity.rollback_detector import RollbackDetector
+from tests.unit.identity.greetings import OWN, topology
 
 OWN_ID, PEER_ID, OTHER_ID, STRANGE_ID = (digit * 32 for digit in "1289")
 LINEAGE = lineage_of("monday")

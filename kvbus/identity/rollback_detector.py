@@ -10,18 +10,11 @@ Source: PEER_PROTOCOL.md, "Rollbacks".
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+
+from kvbus.core.types import Position
 
 MAX_STARTS = 32
 """The number of starts in a node's history."""
-
-
-class Position(NamedTuple):
-    """A point in the life of a data directory: a start of its node, and an LSN that was synced during that start."""
-
-    incarnation: int
-    start_id: int
-    lsn: int
 
 
 class RollbackDetector:

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from kvbus.core.topology.changes import add_member, force_remove_members
 from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
+from kvbus.identity.handshake import Handshake, KnownPeer
 from kvbus.wire.cbor import dumps
-from kvbus.wire.handshake import Handshake, KnownPeer
 from kvbus.wire.hello import Hello, decode_hello, decode_welcome, encode_welcome
 from kvbus.wire.peer_frames import HELLO, PEER_PROTOCOL_VERSION
-from tests.unit.wire.greetings import OWN, topology
+from tests.unit.identity.greetings import OWN, topology
 
 PEER = replace(OWN, name="n2", node_id="id2", incarnation=5)
 MEMBERS = {"n1": NodeIndex(0), "n2": NodeIndex(1)}

@@ -12,11 +12,11 @@ from random import Random
 import pytest
 
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.node.identity import IdentityFile
+from kvbus.identity.handshake import KnownPeer
+from kvbus.identity.node_file import IdentityFile
 from kvbus.ports.disk import HeldDisk
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.sim.disk import MemoryDisk
-from kvbus.wire.handshake import KnownPeer
 
 YEAR_2025_MS = 1_735_689_600_000
 UNIT_MS = 15_000
