@@ -46,9 +46,11 @@ import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeVar, cast
+from typing import Annotated, Any, TypeVar
 from uuid import uuid4
 from zlib import crc32
+
+from pydantic import BeforeValidator, ConfigDict, Field, TypeAdapter, with_config
 
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.types import Position
@@ -81,13 +83,34 @@ _TYPED_CHANGED = (
     "keyspace {name} has data that was written with typed = {previous}; restore that setting, and "
     "copy the data with kvbus dump and load into a new keyspace"
 )
+_STORED_NAMES = {
+    "epoch_range_start": "hold_floor",
+    "shutdown_lsn": "hold_lsn",
+    "known_peers": "known",
+    "is_rebuilding": "filling",
+    "is_secured": "secured",
+    "is_topology_saved": "topology_saved",
+    "has_met_founders": "met_founders",
+}
+"""The fields that have another name in the file."""
+_ALWAYS_STORED = ("cluster", "name", "layout", "node_id", "stamp", "incarnation", "hold_floor", "hold_lsn", "joined")
+"""The file omits the other fields while they are empty."""
+_Incarnation = Annotated[int, Field(strict=True, ge=0, lt=1 << _INCARNATION_BITS)]
+_Unsigned = Annotated[int, Field(strict=True, ge=0, lt=1 << 64)]
+_Peer = Annotated[KnownPeer, BeforeValidator(TypeAdapter(tuple[str, _Unsigned, tuple[str, ...]]).validate_python)]
+_Position = Annotated[Position, BeforeValidator(TypeAdapter(tuple[_Unsigned, _Unsigned, _Unsigned]).validate_python)]
 _T = TypeVar("_T")
+
+
+def _stored_name(name: str) -> str:
+    return _STORED_NAMES.get(name, name)
 
 
 def do_not_wait(seconds: float) -> None:
     """A no-op wait, for simulated time and for callers that never start a copied directory."""
 
 
+@with_config(ConfigDict(alias_generator=_stored_name))
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeIdentity:
     """The contents of ``node.json``.
@@ -128,16 +151,16 @@ class NodeIdentity:
     name: str
     layout: str
     node_id: str
-    incarnation: int
+    incarnation: _Incarnation
     stamp: str = ""
-    epoch_range_start: int | None = None
-    shutdown_lsn: int = 0
-    known_peers: Mapping[str, KnownPeer] = field(default_factory=dict[str, KnownPeer])
+    epoch_range_start: _Unsigned | None = None
+    shutdown_lsn: _Unsigned = 0
+    known_peers: Mapping[str, _Peer] = field(default_factory=dict[str, KnownPeer])
     joined: bool = False
     is_rebuilding: bool = False
-    copy_of: int = 0
-    rebuilt_in: int = 0
-    min_incarnation: int = 0
+    copy_of: _Incarnation = 0
+    rebuilt_in: _Incarnation = 0
+    min_incarnation: _Incarnation = 0
     must_join: bool = False
     former_ids: tuple[str, ...] = ()
     """The ids of this cluster's data directories that have been replaced."""
@@ -155,9 +178,9 @@ class NodeIdentity:
     """Whether that file has been written, so that its absence is damage. ``has_topology`` precedes the write."""
     file_settings: Mapping[str, str] = field(default_factory=dict[str, str])
     """Earlier values of the configuration file's settings; see :mod:`kvbus.config.overrides`."""
-    starts: tuple[Position, ...] = ()
+    starts: tuple[_Position, ...] = ()
     """The latest starts since the last rebuild began, each with the LSN that it recovered."""
-    peer_positions: Mapping[str, Position] = field(default_factory=dict[str, Position])
+    peer_positions: Mapping[str, _Position] = field(default_factory=dict[str, Position])
     """The latest start of each peer that has accepted this node."""
     loss: str = ""
     """The evidence that the directory has gone back in time, until its rebuild has finished."""
@@ -169,11 +192,11 @@ class NodeIdentity:
     """See :mod:`kvbus.core.topology.lineage`."""
     has_met_founders: bool = False
     """See :mod:`kvbus.cluster.paxos`. A copied directory resets it, as it does its voter id."""
-    unchecked_since_ms: int = 0
+    unchecked_since_ms: _Unsigned = 0
     """See :class:`kvbus.identity.rollback_detector.RollbackDetector`."""
-    unchecked_incarnation: int = 0
+    unchecked_incarnation: _Incarnation = 0
     """The incarnation of the start at ``unchecked_since_ms``, if that is set."""
-    first_epoch: int = 0
+    first_epoch: _Unsigned = 0
     """The first version epoch of the latest start if the clock has determined it, or 0 if the incarnation has."""
 
     def find_loss(self, lsn: int) -> str:
@@ -211,6 +234,9 @@ class NodeIdentity:
             lineage=handshake.lineage,
             has_met_founders=handshake.has_met_founders,
         )
+
+
+_IDENTITY = TypeAdapter(NodeIdentity)
 
 
 class IdentityFile:
@@ -391,42 +417,16 @@ class IdentityFile:
 
     def save(self, identity: NodeIdentity) -> None:
         """Replace ``node.json`` durably."""
-        features = {name: list(known.features) for name, known in identity.known_peers.items() if known.features}
+        peers = identity.known_peers.items()
+        values = _IDENTITY.dump_python(identity, by_alias=True, exclude={"has_topology"}) | {
+            "peer_features": {name: known.features for name, known in peers if known.features},
+            "votes": [[group, *state] for group, state in identity.votes.items()],
+            "unchecked_incarnation": identity.unchecked_incarnation if identity.unchecked_since_ms else 0,
+        }
         fields = {
             "format": _FORMAT_WITH_TOPOLOGY if identity.has_topology else _FORMAT,
-            "cluster": identity.cluster,
-            "name": identity.name,
-            "layout": identity.layout,
-            "node_id": identity.node_id,
-            "stamp": identity.stamp,
-            "incarnation": identity.incarnation,
-            "hold_floor": identity.epoch_range_start,
-            "hold_lsn": identity.shutdown_lsn,
-            "known": {name: [known.node_id, known.incarnation] for name, known in identity.known_peers.items()},
-            **({"peer_features": features} if features else {}),
-            "joined": identity.joined,
-            **({"filling": True} if identity.is_rebuilding else {}),
-            **({"secured": True} if identity.is_secured else {}),
-            **({"copy_of": identity.copy_of} if identity.copy_of else {}),
-            **({"rebuilt_in": identity.rebuilt_in} if identity.rebuilt_in else {}),
-            **({"min_incarnation": identity.min_incarnation} if identity.min_incarnation else {}),
-            **({"must_join": True} if identity.must_join else {}),
-            **({"former_ids": list(identity.former_ids)} if identity.former_ids else {}),
-            **({"topology_saved": True} if identity.is_topology_saved else {}),
-            **({"modes": dict(identity.modes)} if identity.modes else {}),
-            **({"placements": dict(identity.placements)} if identity.placements else {}),
-            **({"typed": list(identity.typed)} if identity.typed else {}),
-            **({"file_settings": dict(identity.file_settings)} if identity.file_settings else {}),
-            **({"starts": identity.starts} if identity.starts else {}),
-            **({"peer_positions": dict(identity.peer_positions)} if identity.peer_positions else {}),
-            **({"loss": identity.loss} if identity.loss else {}),
-            **({"divergence": identity.divergence} if identity.divergence else {}),
-            **({"votes": [[group, *state] for group, state in identity.votes.items()]} if identity.votes else {}),
-            **({"lineage": identity.lineage} if identity.lineage else {}),
-            **({"met_founders": True} if identity.has_met_founders else {}),
-            **({"unchecked_since_ms": identity.unchecked_since_ms} if identity.unchecked_since_ms else {}),
-            **({"unchecked_incarnation": identity.unchecked_incarnation} if identity.unchecked_since_ms else {}),
-            **({"first_epoch": identity.first_epoch} if identity.first_epoch else {}),
+            **{name: value for name, value in values.items() if value or name in _ALWAYS_STORED},
+            "known": {name: [known.node_id, known.incarnation] for name, known in peers},
         }
         self._disk.replace(IDENTITY_NAME, json.dumps({**fields, "check": checksum_of(fields)}, indent=2).encode())
 
@@ -443,58 +443,17 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
     except FileNotFoundError:
         return None
     try:
-        fields = cast("dict[str, object]", json.loads(data))
+        fields: dict[str, Any] = json.loads(data)
         check = fields.pop("check", None)
         if check not in (None, checksum_of(fields)):
             raise ValueError("the check fails")
         if fields["format"] not in (_FORMAT, _FORMAT_WITH_TOPOLOGY):
             raise ConfigError(f"{display_path}/{IDENTITY_NAME} has format {fields['format']}; upgrade kvbus")
-        known = cast("dict[str, tuple[str, int]]", fields["known"])
-        features = cast("dict[str, list[str]]", fields.get("peer_features", {}))
-        epoch_range_start = fields["hold_floor"]
-        return NodeIdentity(
-            cluster=str(fields["cluster"]),
-            name=str(fields["name"]),
-            layout=str(fields["layout"]),
-            node_id=str(fields["node_id"]),
-            stamp=str(fields.get("stamp", "")),
-            incarnation=_unsigned(fields["incarnation"], _INCARNATION_BITS),
-            epoch_range_start=None if epoch_range_start is None else _unsigned(epoch_range_start, 64),
-            shutdown_lsn=_unsigned(fields.get("hold_lsn", 0), 64),
-            known_peers={
-                name: KnownPeer(str(node_id), _unsigned(number, 64), tuple(map(str, features.get(name, ()))))
-                for name, (node_id, number) in known.items()
-            },
-            joined=bool(fields.get("joined", True)),
-            is_rebuilding=bool(fields.get("filling", False)),
-            copy_of=_unsigned(fields.get("copy_of", 0), _INCARNATION_BITS),
-            rebuilt_in=_unsigned(fields.get("rebuilt_in", 0), _INCARNATION_BITS),
-            min_incarnation=_unsigned(fields.get("min_incarnation", 0), _INCARNATION_BITS),
-            must_join=bool(fields.get("must_join", False)),
-            former_ids=tuple(map(str, cast("list[str]", fields.get("former_ids", [])))),
-            is_secured=bool(fields.get("secured", False)),
-            has_topology=fields["format"] == _FORMAT_WITH_TOPOLOGY,
-            is_topology_saved=bool(fields.get("topology_saved", False)),
-            modes={str(name): str(mode) for name, mode in cast("dict[str, str]", fields.get("modes", {})).items()},
-            placements=dict(cast("dict[str, str]", fields.get("placements", {}))),
-            typed=tuple(cast("list[str]", fields.get("typed", ()))),
-            file_settings=dict(cast("dict[str, str]", fields.get("file_settings", {}))),
-            starts=tuple(map(_position, cast("list[list[int]]", fields.get("starts", [])))),
-            peer_positions={
-                name: _position(numbers)
-                for name, numbers in cast("dict[str, list[int]]", fields.get("peer_positions", {})).items()
-            },
-            loss=str(fields.get("loss", "")),
-            divergence=str(fields.get("divergence", "")),
-            lineage=str(fields.get("lineage", "")),
-            has_met_founders=bool(fields.get("met_founders", False)),
-            unchecked_since_ms=_unsigned(fields.get("unchecked_since_ms", 0), 64),
-            unchecked_incarnation=_unsigned(fields.get("unchecked_incarnation", 0), _INCARNATION_BITS),
-            first_epoch=_unsigned(fields.get("first_epoch", 0), 64),
-            votes={
-                group: HardState(term, vote) for group, term, vote in cast("list[list[int]]", fields.get("votes", []))
-            },
-        )
+        features = fields.get("peer_features", {})
+        fields["known"] = {name: (*known, features.get(name, ())) for name, known in fields["known"].items()}
+        fields["votes"] = {group: state for group, *state in fields.get("votes", ())}
+        fields["has_topology"] = fields["format"] == _FORMAT_WITH_TOPOLOGY
+        return _IDENTITY.validate_python({"joined": True, **fields})
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise CorruptionError(
             f"not readable; restore it from a backup, if one has this file. {RECOVERY_ADVICE}",
@@ -506,13 +465,3 @@ def read_identity(folder: Folder, display_path: str) -> NodeIdentity | None:
 def checksum_of(fields: Mapping[str, object]) -> str:
     """Return the CRC-32 of the fields, in hexadecimal."""
     return f"{crc32(json.dumps(fields, sort_keys=True).encode()):08x}"
-
-
-def _position(numbers: list[int]) -> Position:
-    return Position(*(_unsigned(number, 64) for number in numbers))
-
-
-def _unsigned(value: object, bits: int) -> int:
-    if type(value) is not int or not 0 <= value < 1 << bits:
-        raise ValueError(f"{value!r} is out of range")
-    return value

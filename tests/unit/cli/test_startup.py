@@ -49,8 +49,8 @@ def test_showing_a_vector_clock_imports_only_the_context_of_the_ap_mode():
     assert {"importlib.metadata", "kvbus.ports.mode", "kvbus_modes.ap.mode"} & set(modules) == set()
 
 
-def test_the_modes_and_the_check_of_a_data_directory_load_no_pydantic():
-    assert "pydantic" not in loaded_by("import kvbus.node.verification, kvbus_modes.ap.mode, kvbus_modes.cp.mode")
+def test_the_modes_load_no_pydantic():
+    assert "pydantic" not in loaded_by("import kvbus_modes.ap.mode, kvbus_modes.cp.mode")
 
 
 def test_the_list_of_commands_imports_no_command():
