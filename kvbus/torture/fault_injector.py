@@ -61,13 +61,13 @@ class FaultInjector:
         now, params = self._world.timeline.now, fault.params
         if fault.kind == "partition":
             self._partition(str(params["sides"]))
-        elif "ways" in params:
+        elif "directions" in params:
             self._has_link_faults, self._link_faults_changed_at = True, now
             self._apply_to_links(fault)
         elif fault.kind == "heal":
             self._heal()
         else:
-            if not fault.kind.endswith("_clock"):
+            if fault.kind not in ("set_clock_rate", "jump_clock"):
                 self._node_changed_at[str(params["node"])] = now
             self._apply_to_node(fault.kind, str(params["node"]), fault)
 
@@ -207,13 +207,14 @@ class FaultInjector:
 
     def _apply_to_links(self, fault: Fault) -> None:
         settings: dict[str, Any] = dict(fault.params)
-        ways = self._between_known_nodes(parse_directions(settings.pop("ways"), self._names))
+        directions = self._between_known_nodes(parse_directions(settings.pop("directions"), self._names))
         if fault.kind == "firewall":
-            self._world.firewall(ways)
+            self._world.firewall(directions)
         elif fault.kind == "limit_bandwidth":
-            self._world.limit_bandwidth(ways, **settings)
+            self._world.limit_bandwidth(directions, **settings)
         else:
-            self._world.rule(ways, BadLine(clog=fault.kind == "clog", **settings))
+            overtake = settings.pop("reorder", 0.0)
+            self._world.rule(directions, BadLine(clog=fault.kind == "hold_messages", overtake=overtake, **settings))
 
     def _apply_to_node(self, kind: str, name: str, fault: Fault) -> None:
         world = self._world
@@ -222,21 +223,21 @@ class FaultInjector:
             raise ConfigError(f"the plan's {kind} names {name!r}; there are {', '.join(world.names)}")
         if kind == "start":
             self._start(name)
-        elif kind == "weigh":
+        elif kind == "set_weight":
             world.change_members("admin.weigh", {"name": name, "weight": fault.params["weight"]})
         elif kind == "leave":
             world.change_members("admin.leave", {"name": name})
         elif kind == "join":
             self._join(name)
-        elif kind == "fall_in_commit":
+        elif kind == "crash_in_commit":
             process.crash_in_commit(loses_power=bool(fault.params["loses_power"]))
-        elif kind == "run_clock":
+        elif kind == "set_clock_rate":
             process.run_clock_at(cast("float", fault.params["rate"]))
         elif kind == "jump_clock":
             process.clock.jump_ms(cast("int", fault.params["by_ms"]))
         elif kind == "fill_disk":
             process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
-        elif kind == "empty_disk":
+        elif kind == "repair_disk":
             _repair_disk(process)
         elif kind == "copy_disk":
             self._copies[process.index] = deepcopy(process.disk)
@@ -247,7 +248,7 @@ class FaultInjector:
                 copied = deepcopy(self._copies[process.index])
                 copied.stamped = "restored"
                 self._replace_disk(name, copied)
-        elif kind == "break_disk":
+        elif kind == "fail_fsync":
             process.disk.fail_sync = True
         elif kind == "slow_disk":
             seconds = cast("float", fault.params["seconds"])

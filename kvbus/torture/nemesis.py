@@ -66,13 +66,17 @@ class Nemesis:
         for begin, end in self._fault_periods(1.0, 6.0):
             directions = rng.choice(["* -> *", f"{rng.choice(self._names)} -> *", f"* -> {rng.choice(self._names)}"])
             if rng.random() < 0.2:
-                yield Fault(begin, "clog", {"ways": directions.replace("* -> *", f"{rng.choice(self._names)} -> *")})
+                yield Fault(
+                    begin,
+                    "hold_messages",
+                    {"directions": directions.replace("* -> *", f"{rng.choice(self._names)} -> *")},
+                )
                 yield Fault(end, "heal")
                 continue
-            yield Fault(begin, "rule", {
-                "ways": directions, "loss": rounded(rng.uniform(0, 0.3)), "duplicate": rounded(rng.uniform(0, 0.3)),
-                "overtake": rounded(rng.uniform(0, 0.3)), "delay": rounded(rng.choice([0.0, 0.02, 0.2])),
-                "jitter": rounded(rng.choice([0.0, 0.01, 0.3])),
+            yield Fault(begin, "degrade_links", {
+                "directions": directions, "loss": rounded(rng.uniform(0, 0.3)),
+                "duplicate": rounded(rng.uniform(0, 0.3)), "reorder": rounded(rng.uniform(0, 0.3)),
+                "delay": rounded(rng.choice([0.0, 0.02, 0.2])), "jitter": rounded(rng.choice([0.0, 0.01, 0.3])),
             })  # fmt: skip
             yield Fault(end, "heal")
 
@@ -87,8 +91,8 @@ class Nemesis:
                     yield Fault(rounded(end + 0.2), "start", {"node": name})
 
     def _crash(self, at: float, name: str) -> Fault:
-        kind = self._rng.choice(["kill", "lose_power", "stop", "fall_in_commit", "fall_in_commit"])
-        if kind == "fall_in_commit":
+        kind = self._rng.choice(["kill", "lose_power", "stop", "crash_in_commit", "crash_in_commit"])
+        if kind == "crash_in_commit":
             return Fault(at, kind, {"node": name, "loses_power": self._rng.random() < 0.5})
         return Fault(at, kind, {"node": name})
 
@@ -104,9 +108,9 @@ class Nemesis:
         rng = self._rng
         for begin, end in self._fault_periods(0.5, 4.0):
             name = rng.choice(self._names)
-            yield Fault(begin, "run_clock", {"node": name, "rate": rounded(rng.choice([0.5, 0.9, 1.1, 2.0]))})
+            yield Fault(begin, "set_clock_rate", {"node": name, "rate": rounded(rng.choice([0.5, 0.9, 1.1, 2.0]))})
             yield Fault(begin, "jump_clock", {"node": name, "by_ms": rng.randint(-600_000, 600_000)})
-            yield Fault(end, "run_clock", {"node": name, "rate": 1.0})
+            yield Fault(end, "set_clock_rate", {"node": name, "rate": 1.0})
 
     def disks(self) -> Iterator[Fault]:
         """Fill disks, slow or stall them, or make their fsyncs fail so that the node must exit.
@@ -119,7 +123,7 @@ class Nemesis:
         rng = self._rng
         for begin, end in self._fault_periods(0.5, 4.0):
             name = rng.choice(self._names)
-            kind = rng.choice(["fill_disk", "break_disk", "slow_disk"])
+            kind = rng.choice(["fill_disk", "fail_fsync", "slow_disk"])
             if kind == "slow_disk":
                 yield Fault(begin, kind, {"node": name, "seconds": rng.choice([0.005, 0.05, 0.4, _STALL_SECONDS])})
                 yield Fault(end, kind, {"node": name, "seconds": 0.0})
@@ -131,7 +135,7 @@ class Nemesis:
                     yield Fault(rounded(end + 0.1), "start", {"node": name})
                 continue
             yield Fault(begin, kind, {"node": name})
-            yield Fault(end, "empty_disk", {"node": name})
+            yield Fault(end, "repair_disk", {"node": name})
             if kind == "fill_disk" and (ending := rng.choice(["kill", "stop", None])) is not None:
                 yield Fault(end, ending, {"node": name})
             yield Fault(rounded(end + 0.1), "start", {"node": name})
@@ -154,7 +158,7 @@ class Nemesis:
                 yield Fault(end, "slow_disk", {"node": name, "seconds": rng.choice([0.05, 0.4])})
                 yield Fault(later, "slow_disk", {"node": name, "seconds": 0.0})
             if rng.random() < 0.5:
-                yield Fault(end, "rule", {"ways": f"* -> {name}", "duplicate": 1.0})
+                yield Fault(end, "degrade_links", {"directions": f"* -> {name}", "duplicate": 1.0})
             if rng.random() < 0.7:
                 yield Fault(end, "partition", {"sides": rng.choice(self._names)})
             yield Fault(later, "heal")
@@ -165,7 +169,7 @@ class Nemesis:
         for begin, end in self._fault_periods(0.2, 2.0):
             name = rng.choice(self._names)
             if rng.random() < 0.6:
-                yield Fault(begin, "weigh", {"node": name, "weight": rng.choice([0.2, 1.0, 5.0])})
+                yield Fault(begin, "set_weight", {"node": name, "weight": rng.choice([0.2, 1.0, 5.0])})
             else:
                 yield Fault(begin, "leave", {"node": name})
                 yield Fault(end, "join", {"node": name})
@@ -260,28 +264,28 @@ _PARTITION_SHAPES: list[Callable[[Random, list[str]], str]] = [
 THEMES: dict[str, tuple[str, ...]] = {
     "calm": (),
     "partitions": ("partitions",),
-    "lines": ("lossy_links",),
+    "lossy network": ("lossy_links",),
     "crashes": ("crashes",),
     "pauses": ("pauses",),
     "clocks": ("clocks", "partitions"),
     "disks": ("disks", "workers"),
-    "disks and cuts": ("disks", "partitions"),
-    "blackouts": ("power_failures",),
-    "workers": ("workers",),
-    "swizzle": ("staggered_restarts",),
-    "storm": ("partitions", "crashes", "pauses", "clocks"),
-    "moves": ("rebalancing",),
-    "moves and crashes": ("rebalancing", "crashes"),
-    "moves and cuts": ("rebalancing", "partitions"),
-    "moves and lost disks": ("rebalancing", "lost_disks"),
-    "moves and disks": ("rebalancing", "disks"),
-    "sites": ("outages",),
-    "sites and crashes": ("outages", "crashes"),
-    "lost disk": ("lost_disks", "crashes", "partitions"),
+    "disks and partitions": ("disks", "partitions"),
+    "power failures": ("power_failures",),
+    "compactions": ("workers",),
+    "staggered restarts": ("staggered_restarts",),
+    "mixed": ("partitions", "crashes", "pauses", "clocks"),
+    "rebalancing": ("rebalancing",),
+    "rebalancing and crashes": ("rebalancing", "crashes"),
+    "rebalancing and partitions": ("rebalancing", "partitions"),
+    "rebalancing and lost disks": ("rebalancing", "lost_disks"),
+    "rebalancing and disks": ("rebalancing", "disks"),
+    "dc outages": ("outages",),
+    "dc outages and crashes": ("outages", "crashes"),
+    "lost disks and crashes": ("lost_disks", "crashes", "partitions"),
     "lost disks": ("lost_disks",),
 }
 """The methods of :class:`Nemesis` that each theme uses. Consecutive seeds cycle through the themes."""
-ONLY_CP = ("moves and lost disks", "lost disk", "lost disks")
+ONLY_CP = ("rebalancing and lost disks", "lost disks and crashes", "lost disks")
 """The themes that are CP-only. In AP mode, a lost disk may hold the only replica of an acknowledged write."""
 _PARTITIONS, _RAFT_GROUPS = 4, 2
 

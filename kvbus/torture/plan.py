@@ -16,7 +16,7 @@ from kvbus.core.faults.partition_spec import parse_directions, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
-from kvbus.torture.aliases import FAULT_ALIASES, PARAMETER_ALIASES, descriptive_names
+from kvbus.torture.aliases import canonical
 
 PLAN_FORMAT = 1
 SWARM = "swarm"
@@ -82,34 +82,41 @@ _PARTITIONS = tuple(1 << bits for bits in range(13))
 
 FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
     "partition": {"sides": str},
-    "rule": {"ways": str, "loss": float, "duplicate": float, "overtake": float, "delay": float, "jitter": float},
-    "clog": {"ways": str},
-    "firewall": {"ways": str},
-    "limit_bandwidth": {"ways": str, "bytes_per_second": int},
+    "degrade_links": {
+        "directions": str,
+        "loss": float,
+        "duplicate": float,
+        "reorder": float,
+        "delay": float,
+        "jitter": float,
+    },
+    "hold_messages": {"directions": str},
+    "firewall": {"directions": str},
+    "limit_bandwidth": {"directions": str, "bytes_per_second": int},
     "heal": {},
     "kill": {"node": str},
     "lose_power": {"node": str},
-    "fall_in_commit": {"node": str, "loses_power": bool},
+    "crash_in_commit": {"node": str, "loses_power": bool},
     "stop": {"node": str},
     "start": {"node": str},
     "pause": {"node": str},
     "hang": {"node": str},
     "resume": {"node": str},
-    "run_clock": {"node": str, "rate": float},
+    "set_clock_rate": {"node": str, "rate": float},
     "jump_clock": {"node": str, "by_ms": int},
     "wrong_clock": {"node": str, "by_hours": int},
     "fill_disk": {"node": str},
-    "empty_disk": {"node": str},
+    "repair_disk": {"node": str},
     "replace_disk": {"node": str},
     "copy_disk": {"node": str},
     "restore_disk": {"node": str},
-    "break_disk": {"node": str},
+    "fail_fsync": {"node": str},
     "slow_disk": {"node": str, "seconds": float},
     "stall_disk": {"node": str},
     "flush": {"node": str},
     "compact": {"node": str},
     "kill_worker": {"node": str},
-    "weigh": {"node": str, "weight": float, "via": str},
+    "set_weight": {"node": str, "weight": float, "via": str},
     "leave": {"node": str, "via": str},
     "join": {"node": str, "via": str},
     "force_remove": {"node": str, "via": str},
@@ -269,6 +276,7 @@ def read_plan(text: str) -> Plan:
     if "seed" not in values:
         raise ConfigError('a plan needs a "seed"')
     plan = replace(_DEFAULTS, **cast("dict[str, Any]", values))
+    plan = replace(plan, theme=canonical(plan.theme))
     _validate(plan)
     return plan
 
@@ -300,7 +308,7 @@ def _validate(plan: Plan) -> None:
         raise ConfigError(f"a plan with sites must have at least {_MIN_NODES_WITH_SITES} nodes, not {plan.nodes}")
     names = plan.names()
     for number, fault in enumerate(plan.faults):
-        location, params = f"faults[{number}] ({descriptive_names([fault.kind], FAULT_ALIASES)})", fault.params
+        location, params = f"faults[{number}] ({fault.kind})", fault.params
         if fault.at > plan.seconds:
             raise ConfigError(
                 f"{location}: the fault is at {fault.at:g} s, after the workload ends at {plan.seconds:g} s"
@@ -308,8 +316,8 @@ def _validate(plan: Plan) -> None:
         try:
             if "sides" in params:
                 parse_partition(str(params["sides"]), names)
-            if "ways" in params:
-                parse_directions(str(params["ways"]), names)
+            if "directions" in params:
+                parse_directions(str(params["directions"]), names)
         except ConfigError as error:
             raise ConfigError(f"{location}: {error}") from None
         for name in ("node", "via"):
@@ -327,10 +335,9 @@ def _validate(plan: Plan) -> None:
                 raise ConfigError(f"{location}: {name} must be one of {', '.join(known)}, not {params[name]!r}")
         if not 0.0 <= cast("float", params.get("position", 0.0)) <= 1.0:
             raise ConfigError(f"{location}: position must be a fraction from 0 to 1, not {params['position']}")
-        for name in ("loss", "duplicate", "overtake"):
+        for name in ("loss", "duplicate", "reorder"):
             if not 0.0 <= cast("float", params.get(name, 0.0)) <= 1.0:
-                label = descriptive_names([name], PARAMETER_ALIASES)
-                raise ConfigError(f"{location}: {label} must be a probability from 0 to 1, not {params[name]}")
+                raise ConfigError(f"{location}: {name} must be a probability from 0 to 1, not {params[name]}")
         if params.get("bytes_per_second") == 0:
             raise ConfigError(f"{location}: bytes_per_second must be above 0; use hold_messages to stop a link")
         if not 0.01 <= cast("float", params.get("rate", 1.0)) <= 100.0:
@@ -386,29 +393,24 @@ def _fault(number: int, entry: object) -> Fault:
         raise ConfigError(f"{location} is not an object")
     raw_params = dict(cast("dict[str, object]", entry))
     at = _checked(f"{location}.at", raw_params.pop("at", None), float)
-    kind = raw_params.pop("kind", None)
-    short_kind = FAULT_ALIASES.get(str(kind), str(kind))
-    types = FAULT_FIELDS.get(short_kind)
-    if types is None:
-        problem = 'a fault needs a "kind"' if kind is None else f"unknown fault kind {kind!r}"
-        raise ConfigError(f"{location}: {problem}; valid kinds: {descriptive_names(FAULT_FIELDS, FAULT_ALIASES)}")
-    params: dict[str, object] = {}
-    for name, value in raw_params.items():
-        short_name = PARAMETER_ALIASES.get(name, name)
-        if short_name not in types:
-            valid = descriptive_names(types, PARAMETER_ALIASES) or "none"
-            raise ConfigError(f"{location}: {kind} has no parameter {name!r}; it takes {valid}")
-        if short_name in params:
-            alias = descriptive_names([short_name], PARAMETER_ALIASES)
-            raise ConfigError(f"{location}: {alias!r} and {short_name!r} are the same parameter; remove one of them")
-        params[short_name] = _checked(f"{location}.{name}", value, types[short_name])
+    if "kind" not in raw_params:
+        raise ConfigError(f'{location}: a fault needs a "kind"; valid kinds: {", ".join(FAULT_FIELDS)}')
+    kind = canonical(str(raw_params.pop("kind")))
+    if kind not in FAULT_FIELDS:
+        raise ConfigError(f"{location}: unknown fault kind {kind!r}; valid kinds: {', '.join(FAULT_FIELDS)}")
+    types, params = FAULT_FIELDS[kind], dict[str, object]()
+    for given, value in raw_params.items():
+        name = canonical(given)
+        if name not in types:
+            raise ConfigError(f"{location}: {kind} has no parameter {given!r}; it takes {', '.join(types) or 'none'}")
+        if name in params:
+            raise ConfigError(f"{location}: {name!r} and its alias are the same parameter; remove one of them")
+        params[name] = _checked(f"{location}.{given}", value, types[name])
     for name in types:
-        is_optional = name in ("via", "age") or (short_kind, name) == ("fill_with_data", "node")
-        if name not in params and not is_optional and (short_kind != "rule" or name == "ways"):
-            raise ConfigError(
-                f"{location}: {kind} needs the parameter {descriptive_names([name], PARAMETER_ALIASES)!r}"
-            )
-    return Fault(cast("float", at), short_kind, params)
+        is_optional = name in ("via", "age") or (kind, name) == ("fill_with_data", "node")
+        if name not in params and not is_optional and (kind != "degrade_links" or name == "directions"):
+            raise ConfigError(f"{location}: {kind} needs the parameter {name!r}")
+    return Fault(cast("float", at), kind, params)
 
 
 def _checked(name: str, value: object, value_type: type) -> object:

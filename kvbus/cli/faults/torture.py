@@ -81,7 +81,7 @@ def torture(
     """
     with report_errors(output, unusable=EXIT_USAGE):
         from kvbus.plugins import mode_name, mode_plugin
-        from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
+        from kvbus.torture.aliases import canonical
         from kvbus.torture.campaign import Campaign, parse_seeds
         from kvbus.torture.nemesis import ONLY_CP, THEMES
         from kvbus.torture.plan import OVERLOAD, SWARM_THEMES
@@ -90,13 +90,13 @@ def torture(
             raise ConfigError(f"each {theme} seed chooses its own modes and cluster size; omit --mode and --nodes")
         mode, nodes = "ap" if mode is None else mode_name(mode), nodes or 5
         mode_plugin(mode)
-        given_theme, theme = theme, theme and THEME_ALIASES.get(theme, theme)
+        theme = theme and canonical(theme)
         if theme not in (None, *THEMES, OVERLOAD, *SWARM_THEMES):
-            themes = descriptive_names([*THEMES, OVERLOAD, *SWARM_THEMES], THEME_ALIASES)
+            themes = ", ".join([*THEMES, OVERLOAD, *SWARM_THEMES])
             raise ConfigError(f"unknown theme {theme!r}; the themes are {themes}")
         if theme in ONLY_CP and mode != "cp":
             raise ConfigError(
-                f"theme {given_theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
+                f"theme {theme!r} needs --mode cp, because in AP mode a lost disk may hold a write's only replica"
             )
         if not seconds <= _MAX_SECONDS:
             raise ConfigError(
@@ -181,8 +181,6 @@ def _progress(total: int) -> Generator[Callable[[int, int], None]]:
 
 
 def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processes: int, output: Output) -> None:
-    from kvbus.torture.aliases import THEME_ALIASES, descriptive_names
-
     virtual = sum(cast("float", row["virtual_seconds"]) for row in rows)
     if output is Output.JSON:
         # No mode is exempt from a checker, but scripts may still read "gaps".
@@ -200,8 +198,7 @@ def _show_campaign(campaign: Campaign, rows: list[Row], seconds: float, processe
         checkers = ", ".join(cast("list[str]", row["failed"]))
         mode = "" if campaign.is_swarm else f" --mode {campaign.mode}"
         command = f"kvbus torture{mode} --seeds {row['seed']}{_reproduction_options(campaign)} --shrink --save DIR"
-        theme = descriptive_names([str(row["theme"])], THEME_ALIASES)
-        say(f"seed {row['seed']} ({theme}) failed {checkers}; shrink it with: {command}")
+        say(f"seed {row['seed']} ({row['theme']}) failed {checkers}; shrink it with: {command}")
     if len(failing) > _SHOWN_SEEDS:
         say(f"… and {len(failing) - _SHOWN_SEEDS} more failing seeds; -o json lists all of them")
 

@@ -37,7 +37,8 @@ _CLUSTERS = (
 """The number of nodes, the replication factor and the layout."""
 _MOMENTS = (
     "steady", "other_faults", "other_faults", "creation", "add_keyspace", "set_keyspace", "drop_scratch", "join",
-    "leave", "cancel_leave", "force_remove", "weigh", "raise_replicas", "switch", "backup", "start", "replace_disk",
+    "leave", "cancel_leave", "force_remove", "set_weight", "raise_replicas", "switch", "backup", "start",
+    "replace_disk",
 )  # fmt: skip
 """What happens when the member fails. Most names are those of a fault, and ``start`` ends another member's outage."""
 _OTHER_FAULTS = ("partitions", "crashes", "hangs", "disks", "power_failures", "joins", "weights", "new_keyspaces")
@@ -66,7 +67,7 @@ def draw_liveness_plan(seed: int, seconds: float = 20.0) -> Plan:
         faults += [each for name in rng.sample(_OTHER_FAULTS, 3) for each in getattr(nemesis, name)() if each.at < at]
     if at > _SETUP_AT and rng.random() < 0.75:
         # Most clusters have made their first change, which may need all members.
-        faults.append(Fault(_SETUP_AT, "weigh", {"node": members[0], "weight": 1.01}))
+        faults.append(Fault(_SETUP_AT, "set_weight", {"node": members[0], "weight": 1.01}))
     failure = {"node": victim, "how": rng.choice(PERMANENT_FAULTS), "remedy": rng.choice(REMEDIES)}
     # A generator of their own leaves the rest of a seed's plan independent of the following choices.
     variant, others = Random(f"liveness variant {seed}"), [name for name in members if name != victim]
@@ -108,7 +109,7 @@ def _operation(rng: Random, plan: Plan, kind: str, victim: str) -> list[Fault]:
         "add_keyspace": {"keyspace": "ledger", "mode": "cp"},
         "set_keyspace": {"keyspace": "default", "r": "quorum", "w": "quorum"},
         "join": {"node": plan.names()[-1]},
-        "weigh": {**anyone, "weight": rng.choice((0.2, 5.0))},
+        "set_weight": {**anyone, "weight": rng.choice((0.2, 5.0))},
         "raise_replicas": {"by": rng.choice((1, 2))},
         "switch": {"step": rng.choice(SWITCH_STEPS), "event": "none", "node": victim},
         "drop_scratch": {}, "backup": {}, "leave": anyone, "cancel_leave": anyone,

@@ -208,11 +208,11 @@ class SwarmNemesis(Nemesis):
         rng = self._rng
         for begin, end in self._fault_periods(1.0, 8.0):
             one, other = rng.sample(self._names, 2)
-            ways = {"ways": rng.choice((f"{one} -> {other}", f"{one} -> *", f"* -> {one}"))}
+            link = {"directions": rng.choice((f"{one} -> {other}", f"{one} -> *", f"* -> {one}"))}
             if rng.random() < 0.5:
-                yield Fault(begin, "firewall", ways)
+                yield Fault(begin, "firewall", link)
             else:
-                yield Fault(begin, "limit_bandwidth", {**ways, "bytes_per_second": rng.choice((1000, 4000, 20_000))})
+                yield Fault(begin, "limit_bandwidth", {**link, "bytes_per_second": rng.choice((1000, 4000, 20_000))})
             yield Fault(end, "heal")
 
     def wrong_clocks(self) -> Iterator[Fault]:
@@ -232,7 +232,7 @@ class SwarmNemesis(Nemesis):
         for begin, end in self._fault_periods(3.0, 12.0):
             name = self._rng.choice(self._names)
             yield Fault(begin, "fill_disk", {"node": name})
-            yield Fault(end, "empty_disk", {"node": name})
+            yield Fault(end, "repair_disk", {"node": name})
 
     def emptied_directories(self) -> Iterator[Fault]:
         """Empty the data directories of some nodes, or of every node in turn."""
@@ -362,7 +362,7 @@ class SwarmNemesis(Nemesis):
         """Change the weights of nodes."""
         rng = self._rng
         for at in self._some_instants(4):
-            yield from self._command(at, "weigh", node=rng.choice(self._names), weight=rng.choice((0.2, 1.0, 5.0)))
+            yield from self._command(at, "set_weight", node=rng.choice(self._names), weight=rng.choice((0.2, 1.0, 5.0)))
 
     def new_keyspaces(self) -> Iterator[Fault]:
         """Add keyspaces. Two operators may add the same name at once, in different modes."""

@@ -99,7 +99,7 @@ class Operator:
             self._remove(managed, {}, via)
         elif kind == "cancel_leave":
             self._world.change_members("admin.leave", {"name": ",".join(managed), "cancel": True}, via=via)
-        elif kind == "weigh":
+        elif kind == "set_weight":
             self._world.change_members("admin.weigh", {"name": name, "weight": params["weight"]}, via=via)
         elif kind == "force_remove":
             self._defer(partial(self._force_remove, managed, via))

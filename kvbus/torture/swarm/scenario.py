@@ -290,7 +290,7 @@ class SwarmScenario:
         if not has_served_wrong_time:
             verdicts += [_in_keyspace(each.session.keyspace, each.verdict(operator.losses)) for each in self._typed]
         # Unlike ``wrong_clock``, these faults may affect a majority of the clocks.
-        clocks_are_right = not (has_served_wrong_time or self._plan.has_fault("run_clock", "jump_clock"))
+        clocks_are_right = not (has_served_wrong_time or self._plan.has_fault("set_clock_rate", "jump_clock"))
         for workload in self._workloads:
             results = workload.items.verdicts(operator.losses, clocks_are_right=clocks_are_right)
             if (registers := workload.registers.history()).operations:

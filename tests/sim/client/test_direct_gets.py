@@ -232,10 +232,10 @@ def test_value_of_a_deposed_leader_is_not_accepted(monkeypatch):
 def test_history_is_linearizable_while_a_deposed_leader_believes_that_it_leads():
     leader = Cluster("cp").owners("default", b"k")[0]
     faults = (
-        Fault(1.0, "run_clock", {"node": leader, "rate": 0.01}),
-        Fault(1.0, "clog", {"ways": f"* -> {leader}"}),
-        Fault(1.0, "clog", {"ways": f"{leader} -> *"}),
-        Fault(5.0, "run_clock", {"node": leader, "rate": 1.0}),
+        Fault(1.0, "set_clock_rate", {"node": leader, "rate": 0.01}),
+        Fault(1.0, "hold_messages", {"directions": f"* -> {leader}"}),
+        Fault(1.0, "hold_messages", {"directions": f"{leader} -> *"}),
+        Fault(5.0, "set_clock_rate", {"node": leader, "rate": 1.0}),
     )
     plan = Plan(
         seed=1, theme="swarm", mode="cp", nodes=3, partitions=1, raft_groups=1, seconds=6, keys=1, faults=faults,

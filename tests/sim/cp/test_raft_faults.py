@@ -122,7 +122,7 @@ def test_kills_during_commits_apply_every_entry_exactly_once(seed: int) -> None:
         for step, at in zip(range(6), times, strict=False)
         for name in (names[(step + seed) % 3], names[(step * 2 + 1) % 3])
         for fault in (
-            Fault(float(at), "fall_in_commit", {"node": name, "loses_power": step % 2 == 0}),
+            Fault(float(at), "crash_in_commit", {"node": name, "loses_power": step % 2 == 0}),
             Fault(at + 0.5, "start", {"node": name}),
         )
     ]

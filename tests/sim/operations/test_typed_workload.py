@@ -32,7 +32,9 @@ def test_no_update_is_lost_or_counted_twice_in_either_mode():
     assert next(each.judged for each in result.verdicts if each.checker == "typed") > 300
 
 
-SLOW_RING = tuple(Fault(0.0, "rule", {"ways": ways, "delay": 0.5}) for ways in ("n2 -> n1", "n3 -> n2", "n1 -> n3"))
+SLOW_RING = tuple(
+    Fault(0.0, "degrade_links", {"directions": link, "delay": 0.5}) for link in ("n2 -> n1", "n3 -> n2", "n1 -> n3")
+)
 BRIDGE = (Fault(0.0, "partition", {"sides": "n1,n3 | n2,n3"}),)
 
 

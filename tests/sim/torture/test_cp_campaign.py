@@ -35,7 +35,7 @@ def test_full_disk_leaves_no_partition_without_a_leader() -> None:
         for number in range(3)
         for fault in (
             Fault(0.5 + 9 * number, "fill_disk", {"node": f"n{number + 1}"}),
-            Fault(8.0 + 9 * number, "empty_disk", {"node": f"n{number + 1}"}),
+            Fault(8.0 + 9 * number, "repair_disk", {"node": f"n{number + 1}"}),
         )
     )
     seen: list[World] = []
@@ -57,10 +57,10 @@ def test_deposed_leader_with_a_slow_clock_serves_no_stale_read() -> None:
     for number, name in enumerate(("n1", "n2", "n3")):
         begin = 0.5 + 8 * number
         faults += [
-            Fault(begin, "run_clock", {"node": name, "rate": 0.2}),
+            Fault(begin, "set_clock_rate", {"node": name, "rate": 0.2}),
             Fault(begin, "partition", {"sides": name}),
             Fault(begin + 5, "heal"),
-            Fault(begin + 5, "run_clock", {"node": name, "rate": 1.0}),
+            Fault(begin + 5, "set_clock_rate", {"node": name, "rate": 1.0}),
         ]
     result = run_plan(Plan(seed=3, mode="cp", nodes=3, seconds=25.0, keys=2, faults=tuple(faults)))
     assert result.failed() == []
@@ -79,11 +79,3 @@ def test_restored_target_does_not_regain_its_vote_from_the_source() -> None:
         seed=22, mode="cp", nodes=5, partitions=4, raft_groups=2, seconds=10.0, rate=20.0, keys=8, faults=faults
     )
     assert run_plan(plan).failed() == []
-
-
-def test_emptied_target_does_not_regain_its_vote_from_the_source() -> None:
-    assert run_plan(draw_plan(62, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []
-
-
-def test_rejected_forwarded_write_is_not_applied_when_its_frame_is_duplicated() -> None:
-    assert run_plan(draw_plan(341, mode="cp", seconds=10.0, theme="moves and lost disks")).failed() == []

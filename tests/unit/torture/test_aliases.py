@@ -1,4 +1,4 @@
-"""The descriptive names of themes and faults select the same plans as the short names."""
+"""An alias of a theme or a fault selects the same plan as the name that it stands for."""
 
 import json
 
@@ -7,28 +7,28 @@ from typer.testing import CliRunner
 
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
-from kvbus.torture.aliases import FAULT_ALIASES, PARAMETER_ALIASES, THEME_ALIASES
+from kvbus.torture.aliases import ALIASES
 from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import FAULT_FIELDS, read_plan
 
 
 def test_every_alias_stands_for_an_existing_name_and_hides_none():
-    parameters = {name for fields in FAULT_FIELDS.values() for name in fields}
-    for aliases, names in ((THEME_ALIASES, THEMES), (FAULT_ALIASES, FAULT_FIELDS), (PARAMETER_ALIASES, parameters)):
-        assert set(aliases.values()) <= set(names)
-        assert set(aliases).isdisjoint(names)
+    names = {*THEMES, *FAULT_FIELDS, *(name for fields in FAULT_FIELDS.values() for name in fields)}
+    assert set(ALIASES.values()) <= names
+    assert names.isdisjoint(ALIASES)
 
 
-def test_plan_with_descriptive_names_is_saved_with_short_names():
+def test_plan_with_aliases_is_read_with_the_names_that_they_stand_for():
     replaced = set()
     for seed in range(100):
-        text = original = draw_plan(seed).to_json()
-        for descriptive, short in {**FAULT_ALIASES, **PARAMETER_ALIASES}.items():
-            if f'"{short}"' in text:
-                text = text.replace(f'"{short}"', f'"{descriptive}"')
-                replaced.add(descriptive)
-        assert read_plan(text).to_json() == original
-    assert replaced == {*FAULT_ALIASES, *PARAMETER_ALIASES}
+        plan = draw_plan(seed, mode="cp")
+        text = plan.to_json()
+        for alias, name in ALIASES.items():
+            if f'"{name}"' in text:
+                text = text.replace(f'"{name}"', f'"{alias}"')
+                replaced.add(alias)
+        assert read_plan(text) == plan
+    assert replaced == set(ALIASES)
 
 
 def test_parameter_under_both_names_is_rejected():
@@ -41,6 +41,6 @@ def test_both_names_of_a_theme_print_the_same_json(monkeypatch):
     # The command would otherwise change the log levels and the garbage collector of the test process.
     monkeypatch.setattr("kvbus.torture.campaign.prepare", lambda: None)
     command = ["torture", "--seeds", "1", "--nodes", "2", "--seconds", "1", "--shrink", "-o", "json", "--theme"]
-    descriptive, short = (json.loads(CliRunner().invoke(app, [*command, name]).stdout) for name in ("mixed", "storm"))
-    assert descriptive == short
-    assert short["plan"]["theme"] == "storm"
+    by_name, by_alias = (json.loads(CliRunner().invoke(app, [*command, name]).stdout) for name in ("mixed", "storm"))
+    assert by_alias == by_name
+    assert by_alias["plan"]["theme"] == "mixed"

@@ -64,7 +64,7 @@ def test_schedules_leave_the_last_second_without_new_faults() -> None:
         ({"theme": "swarm", "faults": [{"at": 1, "kind": "add_keyspace", "keyspace": "a", "mode": "zz"}]}, "ap, cp"),
         ({"theme": "overload", "keys": 1000}, "at most 16 in an overload plan"),
         ({"theme": "liveness"}, "must have one fail_permanently"),
-        ({"faults": [{"at": 1, "kind": "limit_bandwidth", "ways": "* -> *", "bytes_per_second": 0}]}, "above 0"),
+        ({"faults": [{"at": 1, "kind": "limit_bandwidth", "directions": "* -> *", "bytes_per_second": 0}]}, "above 0"),
         ({"spare_nodes": 1}, 'spare_nodes needs "theme": "swarm"'),
         ({"theme": "swarm", "workloads": ["casino"]}, "workloads"),
         ({"theme": "swarm", "mode": "other"}, "mode of a swarm plan"),
