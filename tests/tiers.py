@@ -130,6 +130,7 @@ _NIGHTLY = (
     "sim/operations/test_ordered_scans.py",
     "sim/torture/test_hash_seeds.py",
     "sim/torture/test_overload_theme.py",
+    "sim/torture/test_presets.py",
     "sim/torture/test_simulated_faults.py",
     "sim/torture/test_swarm_items.py",
     "unit/core/test_load_bound.py",

@@ -1,24 +1,19 @@
-"""The fault injector, which applies a plan's faults, tracks the connectivity between nodes and heals the cluster."""
+"""The fault injector, which disturbs the network and the machines, and tracks the connectivity between nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from copy import deepcopy
 from functools import partial
 from typing import Any, cast
 
 from kvbus.core.faults.partition_spec import LinkDirection, parse_directions, parse_partition
-from kvbus.core.types import NodeIndex
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus.torture.plan import Fault
 
 _STOPPING_SECONDS = 0.05
-_REBALANCING_SECONDS = 60.0
-_LEAVING_SECONDS = 20.0
 _STEADY_SECONDS = 2.5
 """The time after a fault during which links may still time out or reconnect."""
 
@@ -41,16 +36,6 @@ class FaultInjector:
         self._link_faults_changed_at = 0.0
         self._has_link_faults = False
         self.recovery_failures: list[str] = []
-        # Backups of the members' disks. A node that rejoins is a new member, which cannot use its earlier backup.
-        self._copies: dict[NodeIndex, MemoryDisk] = {}
-        # The nodes whose disks were replaced and may not have been rebuilt yet.
-        self._replaced: dict[str, None] = {}
-
-    def schedule(self, faults: tuple[Fault, ...]) -> None:
-        """Schedule the faults. Their times are relative to now."""
-        timeline = self._world.timeline
-        for fault in faults:
-            timeline.at(timeline.now + fault.at, partial(self.apply, fault))
 
     def apply(self, fault: Fault) -> None:
         """Apply one fault immediately.
@@ -80,18 +65,6 @@ class FaultInjector:
             *(self._direction_changed_at.get((a, b), 0.0) for a in nodes for b in nodes if a != b),
         )
 
-    def heal_all(self) -> None:
-        """Remove all faults: heal the network, repair and resume all machines, and start the nodes that are down."""
-        self.apply(Fault(0.0, "heal"))
-        for name, process in self._world.processes.items():
-            was_full = process.disk.capacity_bytes is not None
-            self.repair_machine(name)
-            if process.is_up and process.node.stopping:
-                self._world.kill(name)
-            if was_full:
-                self._world.kill(name)
-            self._start(name)
-
     def repair_machine(self, name: str) -> None:
         """Restore a node's clock rate and disk, and resume the node if it is paused."""
         process = self._world.processes[name]
@@ -110,21 +83,6 @@ class FaultInjector:
     def _between_known_nodes(self, directions: list[LinkDirection]) -> list[LinkDirection]:
         index = self._world.topology.index
         return [direction for direction in directions if direction[0] in index and direction[1] in index]
-
-    def finish_rebalancing(self) -> None:
-        """Advance virtual time until rebalancing has finished and all decommissioned nodes have rejoined."""
-        world = self._world
-        world.timeline.run(
-            _REBALANCING_SECONDS, until=lambda: not (world.pending_admin_commands or world.is_rebalancing())
-        )
-        # A decommissioned node is still a member for a short time after its last replica has moved.
-        world.timeline.run(_LEAVING_SECONDS, until=lambda: not world.leaving())
-        # Wait until all members know that the node has left. Otherwise a member would reject its request to rejoin.
-        world.timeline.run(_LEAVING_SECONDS, until=world.is_agreed)
-        for name in [each for each in world.names if each not in world.members()]:
-            self._join(name)
-        world.timeline.run(_REBALANCING_SECONDS, until=lambda: len(world.members()) == len(world.names))
-        world.timeline.run(_REBALANCING_SECONDS, until=lambda: not world.is_rebalancing())
 
     def reachable_owner_count(self, name: str, owners: list[str]) -> int:
         """Return how many of ``owners`` the node ``name`` can certainly reach, including itself.
@@ -223,12 +181,6 @@ class FaultInjector:
             raise ConfigError(f"the plan's {kind} names {name!r}; there are {', '.join(world.names)}")
         if kind == "start":
             self._start(name)
-        elif kind == "set_weight":
-            world.change_members("admin.weigh", {"name": name, "weight": fault.params["weight"]})
-        elif kind == "leave":
-            world.change_members("admin.leave", {"name": name})
-        elif kind == "join":
-            self._join(name)
         elif kind == "crash_in_commit":
             process.crash_in_commit(loses_power=bool(fault.params["loses_power"]))
         elif kind == "set_clock_rate":
@@ -239,15 +191,6 @@ class FaultInjector:
             process.disk.capacity_bytes = sum(len(file.data) for file in process.disk.files.values())
         elif kind == "repair_disk":
             _repair_disk(process)
-        elif kind == "copy_disk":
-            self._copies[process.index] = deepcopy(process.disk)
-        elif kind == "replace_disk":
-            self._replace_disk(name, MemoryDisk())
-        elif kind == "restore_disk":
-            if process.index in self._copies:
-                copied = deepcopy(self._copies[process.index])
-                copied.stamped = "restored"
-                self._replace_disk(name, copied)
         elif kind == "fail_fsync":
             process.disk.fail_sync = True
         elif kind == "slow_disk":
@@ -260,30 +203,6 @@ class FaultInjector:
                 "kill": world.kill, "lose_power": world.lose_power, "stop": world.stop,
                 "pause": world.pause, "hang": world.hang, "resume": world.resume, "stall_disk": world.stall_disk,
             }[kind](name)  # fmt: skip
-
-    def _join(self, name: str) -> None:
-        """Let a decommissioned node rejoin."""
-        if name not in self._world.members():
-            self._node_changed_at[name] = self._world.timeline.now
-            self._world.join(name)
-
-    def _replace_disk(self, name: str, disk: MemoryDisk) -> None:
-        """Kill a node and replace its disk.
-
-        Do nothing while another node is being rebuilt, because losing two disks at once could lose data.
-        """
-        processes = self._world.processes
-        self._replaced = {
-            each: None for each in self._replaced if not (processes[each].is_up and processes[each].node.is_ready())
-        }
-        if any(each != name for each in self._replaced):
-            return
-        self._replaced[name] = None
-        if processes[name].is_up:
-            self._world.kill(name)
-        processes[name].disk = disk
-        # A node that starts with a replaced disk soon after its previous start would have to restart, so skip that.
-        self._world.skip_directory_wait()
 
     def check_corruption(self, name: str) -> None:
         """Record a failure if a running node has corrupt tables that no fault explains."""

@@ -284,7 +284,7 @@ THEMES: dict[str, tuple[str, ...]] = {
     "lost disks and crashes": ("lost_disks", "crashes", "partitions"),
     "lost disks": ("lost_disks",),
 }
-"""The methods of :class:`Nemesis` that each theme uses. Consecutive seeds cycle through the themes."""
+"""The methods of :class:`Nemesis` that each preset of the swarm uses. Consecutive seeds cycle through them."""
 ONLY_CP = ("rebalancing and lost disks", "lost disks and crashes", "lost disks")
 """The themes that are CP-only. In AP mode, a lost disk may hold the only replica of an acknowledged write."""
 _PARTITIONS, _RAFT_GROUPS = 4, 2

@@ -30,9 +30,9 @@ from kvbus.testing.visibility import visibility
 from kvbus.torture.checks import invariants, overload
 from kvbus.torture.checks.overload import DEADLINE_MS, Garbage, Period
 from kvbus.torture.checks.raft_invariants import RaftInvariants
-from kvbus.torture.fault_injector import FaultInjector
 from kvbus.torture.nemesis import rounded
 from kvbus.torture.plan import OVERLOAD, Fault, Plan
+from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.workloads.registers import RegisterClient
 from kvbus.torture.workloads.script import Runner
 from kvbus.torture.workloads.sessions import Measurements, SessionClient
@@ -79,7 +79,7 @@ class OverloadScenario:
 
     def __init__(self, plan: Plan, world: World) -> None:
         self._plan, self._world = plan, world
-        self._injector = FaultInjector(world)
+        self._operator = Operator(plan, world, on_keyspace=lambda name, mode: None)
         self._recorder = Recorder({"seed": plan.seed, "mode": plan.mode, "theme": plan.theme})
         self._client_numbers = count(len(world.names))
         self._heavy, self._light = Measurements(), Measurements()
@@ -119,9 +119,10 @@ class OverloadScenario:
         spike = self._offer(spike_rate, 3 * _MEASURED_SECONDS)
         garbage_during = self._count_garbage()
 
-        self._injector.schedule(plan.faults)
+        for fault in plan.faults:
+            world.timeline.at(world.timeline.now + fault.at, partial(self._operator.apply, fault))
         self._offer(spike_rate, max([plan.seconds * _FAULT_SHARE, *(fault.at for fault in plan.faults)]))
-        self._injector.heal_all()
+        self._operator.heal()
 
         garbage_later: list[Garbage] = []
         for _ in range(_RECOVERY_SECONDS // 2):
@@ -151,7 +152,7 @@ class OverloadScenario:
         removed = {each.key for each in operations if each.op == "remove"}
         verdicts = (
             *self._load_verdicts,
-            invariants.started(self._world, self._injector),
+            invariants.started(self._world, self._operator.injector),
             invariants.answered(operations, _MAX_OPERATION_SECONDS),
             invariants.expected_errors(operations, _EXPECTED_ERRORS),
             replace(lost_writes(history), checker="durable"),

@@ -1,8 +1,8 @@
-"""The AP availability check: writes must succeed, and so must reads that can certainly reach a replica."""
+"""The availability check: an operation must be answered if it can certainly reach the replicas that it needs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Unpack
 
 from kvbus.errors import TooManySiblings
@@ -14,6 +14,8 @@ from kvbus.torture.fault_injector import FaultInjector
 
 STRICT_KEYS = "firm-"
 """The prefix of the keys whose operations require a strict quorum."""
+ELECTION_SECONDS = 5.0
+"""The time after a fault during which a majority may still have no leader."""
 _HEALTHY_SHARE = 0.999
 _WRITES = ("put", "add")
 
@@ -29,8 +31,8 @@ class AvailabilityRecorder(Recorder):
     operation of the same client on the same key.
     """
 
-    def __init__(self, world: World, injector: FaultInjector, header: Mapping[str, object]) -> None:
-        super().__init__(header)
+    def __init__(self, world: World, injector: FaultInjector) -> None:
+        super().__init__()
         self._world = world
         self._injector = injector
         self._requirements: dict[int, tuple[list[str], float]] = {}
@@ -98,3 +100,18 @@ class AvailabilityRecorder(Recorder):
         return Verdict(
             checker="reach", ok=share >= _HEALTHY_SHARE, reason=reason, judged=self._required, details=details
         )
+
+
+class MajorityRecorder(AvailabilityRecorder):
+    """A recorder for CP runs.
+
+    It requires an answer once a majority of the key's Raft group has been stable for long enough.
+    """
+
+    def relevant_nodes(self, key: str) -> list[str]:
+        """Return the members of the key's Raft group, including witnesses."""
+        return self._world.voters("default", key.encode())
+
+    def must_answer(self, node: str, owners: list[str], op: Kind, key: str) -> bool:
+        """Return whether ``node`` is connected to a stable majority."""
+        return self._injector.has_stable_majority(node, owners, ELECTION_SECONDS)

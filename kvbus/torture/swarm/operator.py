@@ -24,7 +24,7 @@ from kvbus.plugins import engine_tools
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.torture.fault_injector import FaultInjector
-from kvbus.torture.plan import Fault, Plan
+from kvbus.torture.plan import SWARM_THEMES, Fault, Plan
 from kvbus.torture.swarm.clocks import WrongClocks
 from kvbus.torture.swarm.config_files import edit_file
 from kvbus.torture.swarm.losses import Losses
@@ -47,7 +47,7 @@ class _Backup(NamedTuple):
 
 
 class Operator:
-    """Applies the faults of a swarm plan.
+    """Applies the faults of a plan.
 
     Attributes:
         modes: Maps each keyspace to its initial mode, or to the modes of all successful commands that added it. Two
@@ -65,6 +65,8 @@ class Operator:
         self.clocks = WrongClocks(world)
         self.modes = {name: [mode] for name, mode in plan.keyspaces().items()}
         self.replicas = plan.replicas
+        # In the other plans, a directory is copied while its node runs, and a later fault starts a replaced one.
+        self._restarts_nodes = plan.theme in SWARM_THEMES
         self._backups: dict[NodeIndex, _Backup] = {}
         # Faults that wait until the cluster can survive them. Each returns True once it has been applied.
         self._deferred: list[Callable[[], bool]] = []
@@ -110,7 +112,8 @@ class Operator:
         elif kind == "copy_disk":
             self._back_up(name)
         elif kind in ("replace_disk", "restore_disk"):
-            self._defer_on(name, partial(self._replace, name, restores=kind == "restore_disk"))
+            now = self._world.timeline.now
+            self._defer_on(name, partial(self._replace, name, now, restores=kind == "restore_disk"))
         elif kind == "corrupt_table":
             self._defer_on(name, partial(self._corrupt, name, cast("float", params["position"])))
         elif kind == "damage_manifest":
@@ -129,12 +132,16 @@ class Operator:
             self.injector.apply(fault)
 
     def end_faults(self) -> None:
+        """Correct all wall clocks, and heal the cluster."""
+        self.clocks.correct_all()
+        self.heal()
+
+    def heal(self) -> None:
         """Heal the network, repair the machines and start every member that is down. No running node is restarted."""
         self._has_ended = True
         self._deferred.clear()
         self._held.clear()
         self._truncating.clear()
-        self.clocks.correct_all()
         self.injector.apply(Fault(0.0, "heal"))
         for name in self._world.processes:
             self.injector.repair_machine(name)
@@ -319,24 +326,30 @@ class Operator:
         return True
 
     def _back_up(self, name: str) -> None:
-        """Copy the data directory of a stopped node, and start the node again."""
-        process = self._world.processes[name]
-        if process.is_up and not self.losses.is_pending(name):
+        """Copy the data directory of a node. In a swarm plan, the node is down meanwhile."""
+        if not self._restarts_nodes:
+            self._copy_directory(name)
+        elif self._world.processes[name].is_up and not self.losses.is_pending(name):
             self._world.kill(name)
-            members, identity = process.topology.state.current_members(), process.directory.identity
-            self._backups[process.index] = _Backup(deepcopy(process.disk), members, not identity.unchecked_since_ms)
+            self._copy_directory(name)
             self.injector.apply(Fault(0.0, "start", {"node": name}))
 
-    def _replace(self, name: str, *, restores: bool) -> bool:
+    def _copy_directory(self, name: str) -> None:
+        process = self._world.processes[name]
+        members, identity = process.topology.state.current_members(), process.directory.identity
+        self._backups[process.index] = _Backup(deepcopy(process.disk), members, not identity.unchecked_since_ms)
+
+    def _replace(self, name: str, due_at: float, *, restores: bool) -> bool:
         if not self.losses.can_lose(name) or name in self._truncating:
             return False
         backup = self._backups.get(self._world.processes[name].index) if restores else None
         if backup is not None or not restores:
-            self._install(name, backup)
+            # If the fault has been postponed, the plan's start of the node may have passed.
+            self._install(name, backup, starts=self._restarts_nodes or self._world.timeline.now > due_at)
         return True
 
-    def _install(self, name: str, backup: _Backup | None) -> None:
-        """Start a member from a backup or from an empty directory."""
+    def _install(self, name: str, backup: _Backup | None, *, starts: bool = True) -> None:
+        """Give a member a backup or an empty directory. A member that must join again starts in any case."""
         world = self._world
         process = world.processes[name]
         world.kill(name)
@@ -354,7 +367,8 @@ class Operator:
             self._join(name)
             return
         world.skip_directory_wait()
-        self.injector.apply(Fault(0.0, "start", {"node": name}))
+        if starts:
+            self.injector.apply(Fault(0.0, "start", {"node": name}))
 
     def _knows_a_member(self, name: str, known: list[NodeIndex]) -> bool:
         """Return whether the nodes in ``known`` include a current member other than ``name``.

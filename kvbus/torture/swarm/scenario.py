@@ -9,7 +9,7 @@ from random import Random
 
 from kvbus.cluster.growth import adds_replica
 from kvbus.config.node_config import replication_factor
-from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
+from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.node.machine import Node
 from kvbus.sim.plain_client import PlainClient
@@ -24,7 +24,7 @@ from kvbus.torture.checks import invariants
 from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.checks.raft_invariants import assert_replica_invariants
 from kvbus.torture.checks.time_indexes import assert_time_indexes
-from kvbus.torture.plan import LIVENESS, Plan
+from kvbus.torture.plan import SWARM, Fault, Plan
 from kvbus.torture.swarm.backups import Backups
 from kvbus.torture.swarm.ballast import BALLAST_FAULT, Ballast
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
@@ -32,6 +32,7 @@ from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.preset_clients import PresetClients, RegisterClients, SetClients
 from kvbus.torture.swarm.restores.whole_cluster import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
 from kvbus.torture.swarm.session import Session, new_keyspace
@@ -45,22 +46,10 @@ from kvbus.torture.workloads.watcher import Watcher
 
 _POLL_SECONDS = 0.5
 _RECOVERY_SECONDS = 240.0
-_CONVERGENCE_SECONDS = 60.0
+_REBALANCING_SECONDS = _CONVERGENCE_SECONDS = 60.0
 _ELECTION_TIMEOUTS = 4
 _REGISTER_CLIENTS = 3
 _EXPECTED_ERRORS = (*invariants.FAULT_ERRORS, "conflict", "unknown_keyspace", "stale_epoch")
-
-
-def swarm_keyspaces(plan: Plan) -> dict[str, Keyspace]:
-    """Return the keyspaces in the configuration files of a plan. Half of the liveness plans have strict quorums."""
-    quorum = plan.replicas // 2 + 1
-    keyspaces = {
-        name: Keyspace(name=name, mode=mode, n=plan.replicas, r=quorum, w=quorum)
-        for name, mode in plan.keyspaces().items()
-    }
-    if plan.theme == LIVENESS and plan.mode != "cp" and plan.seed % 2:
-        keyspaces[DEFAULT_KEYSPACE] = replace(keyspaces[DEFAULT_KEYSPACE], availability="quorum")
-    return keyspaces
 
 
 class _Workload:
@@ -144,13 +133,16 @@ class _Workload:
 
 
 class SwarmScenario:
-    """One run of a swarm plan."""
+    """One run of a swarm plan or of a preset. A preset has its own clients instead of the swarm's workloads."""
 
     def __init__(self, plan: Plan, world: World) -> None:
         self._plan, self._world = plan, world
         self._operator = Operator(plan, world, self._add_workload)
         self._clients: dict[str, PlainClient] = {}
         self._workloads: list[_Workload] = []
+        self._preset: PresetClients | None = None
+        if plan.theme != SWARM:
+            self._preset = (RegisterClients if plan.mode == "cp" else SetClients)(plan, world, self._operator.injector)
         self._watcher: Watcher | None = None
         self._scratch: Scratch | None = None
         self._ballast: Ballast | None = None
@@ -170,14 +162,16 @@ class SwarmScenario:
 
     def history(self) -> History:
         """Return the operations of all keyspaces."""
-        operations = sorted((each for load in self._workloads for each in load.operations()), key=lambda op: op.start)
-        return History(tuple(operations), {"seed": self._plan.seed, "mode": self._plan.mode, "theme": self._plan.theme})
+        operations = self._swarm_operations() if self._preset is None else self._preset.recorder.history().operations
+        return History(operations, {"seed": self._plan.seed, "mode": self._plan.mode, "theme": self._plan.theme})
 
     def run(self) -> None:
         """Run the plan up to the final reads."""
         plan, world, operator, timeline = self._plan, self._world, self._operator, self._world.timeline
-        assert_replica_invariants(world, self._operator.losses.unaware)
-        assert_time_indexes(world, Random(plan.seed))
+        if self._preset is None:
+            # A failed assertion ends the run, and would keep a preset from showing what a bug does to the clients.
+            assert_replica_invariants(world, self._operator.losses.unaware)
+            assert_time_indexes(world, Random(plan.seed))
         self._connect()
         if not self._recover("at the first start"):
             return
@@ -187,6 +181,8 @@ class SwarmScenario:
             return
         if plan.has_fault("switch") and not self._open_switched():
             return
+        if self._preset is not None:
+            self._preset.start()
         self._end = timeline.now + plan.seconds
         if self._switching is not None:
             self._switching.start(self._end)
@@ -194,8 +190,9 @@ class SwarmScenario:
             typed.start(self._end)
         if self._bank is not None:
             self._bank.start(self._end)
-        for name, mode in plan.keyspaces().items():
-            self._add_workload(name, mode)
+        if self._preset is None:
+            for name, mode in plan.keyspaces().items():
+                self._add_workload(name, mode)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
@@ -215,6 +212,10 @@ class SwarmScenario:
             action = self._backups.take if fault.kind == "backup" else partial(actor.apply, fault)
             timeline.at(timeline.now + fault.at, action)
         timeline.run(plan.seconds + CLIENT_TIMEOUT_SECONDS)
+        if self._preset is not None:
+            operator.heal()
+            self._restore_membership()
+            self._preset.check_repair()
         operator.end_faults()
         if not self._recover("after the faults stopped"):
             return
@@ -250,7 +251,7 @@ class SwarmScenario:
             workload.read_all()
         for typed in self._typed:
             typed.read_all()
-        for optional in (self._scratch, self._bank, self._switching):
+        for optional in (self._scratch, self._bank, self._switching, self._preset):
             if optional is not None:
                 optional.read_all()
         timeline.run(CLIENT_TIMEOUT_SECONDS + _POLL_SECONDS)
@@ -266,16 +267,17 @@ class SwarmScenario:
         """Check the run. The data are not checked if the cluster did not recover or the faults destroyed CP writes."""
         if self._verdicts:
             return self._verdicts
-        operator, operations = self._operator, self.history().operations
+        operator, operations = self._operator, self._swarm_operations()
         reason = self._recovery_failure or "rebalancing finished and every member became ready"
         verdicts = [
             invariants.started(self._world, operator.injector),
             operator.losses.verdict(),
             Verdict(checker="recovered", ok=not self._recovery_failure, reason=reason, judged=1),
-            self._check_keyspace_modes(),
+            modes := self._check_keyspace_modes(),
+            *(self._preset.verdicts() if self._preset is not None else ()),
         ]
-        if self._recovery_failure or self._has_destroyed_cp_writes or not verdicts[-1].passed:
-            return tuple(verdicts)
+        if self._recovery_failure or self._has_destroyed_cp_writes or not modes.passed:
+            return _one_per_checker(verdicts)
         verdicts += [
             invariants.no_false_loss(self._world),
             invariants.expected_errors(operations, self._errors),
@@ -307,6 +309,24 @@ class SwarmScenario:
         if self._watcher is not None and not may_have_lost:
             verdicts.append(self._watcher.verdict())
         return _one_per_checker(verdicts)
+
+    def _swarm_operations(self) -> tuple[Operation, ...]:
+        operations = (each for load in self._workloads for each in load.operations())
+        return tuple(sorted(operations, key=lambda each: each.start))
+
+    def _restore_membership(self) -> None:
+        """Wait for rebalancing, and let the decommissioned nodes join again, because each has a client of a preset."""
+        world = self._world
+
+        def is_finished() -> bool:
+            return not invariants.unfinished_change(world) or bool(self._operator.injector.recovery_failures)
+
+        world.settle()
+        world.timeline.poll(_REBALANCING_SECONDS, is_finished)
+        if former := [name for name in world.names if name not in world.members()]:
+            for name in former:
+                self._operator.apply(Fault(0.0, "join", {"node": name}))
+            world.timeline.poll(_REBALANCING_SECONDS, is_finished)
 
     def _connect(self) -> None:
         for name in self._world.members():

@@ -29,6 +29,7 @@ from typing import NamedTuple, cast
 from kvbus.client.api import requests
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.api.scan import Scan
+from kvbus.client.machine.state_machine import MARGIN_SECONDS, SWEEP_SECONDS
 from kvbus.client.replies import Fields, GetReply, Outcome, PutReply
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
@@ -40,6 +41,9 @@ from kvbus.torture.checks.ledger import Ledger
 from kvbus.torture.workloads.script import Reading, Script, ScriptOperation, Writing
 
 DEADLINE_MS = 2000
+# Adding an element to a set takes two requests, a read and a write. After each request's deadline, the client waits a
+# little longer in case the node's reply is still on its way.
+MAX_OPERATION_SECONDS = 2 * (DEADLINE_MS / 1000 + MARGIN_SECONDS + 2 * SWEEP_SECONDS)
 SET_KEYS, OWNED_KEYS = "set-", "own-"
 REPLACED_KEYS = f"{STRICT_KEYS}own-"
 _SEPARATOR = b","
