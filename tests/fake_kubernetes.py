@@ -1,4 +1,4 @@
-"""A fake Kubernetes API server on loopback. It has one StatefulSet, which supports GET and JSON Patch."""
+"""A fake Kubernetes API server on loopback. It has one scale and one ConfigMap, which support GET and JSON Patch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import json
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
-PATH = "/apis/apps/v1/namespaces/data/statefulsets/kvbus"
+SCALE = "/apis/apps/v1/namespaces/data/statefulsets/kvbus/scale"
+CONFIG_MAP = "/api/v1/namespaces/data/configmaps/kvbus-autoscale"
 
 
 class FakeKubernetes(HTTPServer):
@@ -15,36 +16,28 @@ class FakeKubernetes(HTTPServer):
     def __init__(self, replicas: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.found: dict[str, Any] = {
-            "apiVersion": "apps/v1",
-            "kind": "StatefulSet",
-            "metadata": {"name": "kvbus", "namespace": "data", "resourceVersion": "1"},
-            "spec": {
-                "replicas": replicas,
-                "serviceName": "kvbus",
-                "selector": {"matchLabels": {"app": "kvbus"}},
-                "template": {"spec": {"containers": [{"name": "kvbus"}]}},
-            },
+            SCALE: {"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": {"replicas": replicas}},
+            CONFIG_MAP: {"apiVersion": "v1", "kind": "ConfigMap"},
         }
 
     @property
     def replicas(self) -> int:
-        return int(self.found["spec"]["replicas"])
+        return int(self.found[SCALE]["spec"]["replicas"])
 
-    def apply(self, patch: list[dict[str, object]]) -> bool:
+    def apply(self, patch: list[dict[str, object]], path: str = SCALE) -> bool:
         """Apply a patch atomically. If a ``test`` operation fails, change nothing and return False."""
-        changed = json.loads(json.dumps(self.found))
+        changed = json.loads(json.dumps(self.found[path]))
         for each in patch:
             *parents, name = str(each["path"]).strip("/").split("/")
             place = changed
             for parent in parents:
                 place = place[parent]
             if each["op"] == "test":
-                if place[name] != each["value"]:
+                if place.get(name) != each["value"]:
                     return False
             else:
                 place[name] = each["value"]
-        changed["metadata"]["resourceVersion"] = str(int(changed["metadata"]["resourceVersion"]) + 1)
-        self.found = changed
+        self.found[path] = changed
         return True
 
 
@@ -52,8 +45,8 @@ class _Handler(BaseHTTPRequestHandler):
     server: FakeKubernetes
 
     def do_GET(self) -> None:
-        if self.path == PATH:
-            self._answer(200, self.server.found)
+        if self.path in self.server.found:
+            self._answer(200, self.server.found[self.path])
         else:
             self._answer(404, {"kind": "Status", "reason": "NotFound", "code": 404})
 
@@ -61,8 +54,8 @@ class _Handler(BaseHTTPRequestHandler):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.headers["Content-Type"] != "application/json-patch+json" or not isinstance(patch, list):
             self._answer(415, {"kind": "Status", "reason": "UnsupportedMediaType", "code": 415})
-        elif self.server.apply(patch):
-            self._answer(200, self.server.found)
+        elif self.server.apply(patch, self.path):
+            self._answer(200, self.server.found[self.path])
         else:
             self._answer(422, {"kind": "Status", "reason": "Invalid", "code": 422})
 

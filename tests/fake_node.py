@@ -6,6 +6,7 @@ set, the node drops all requests. If ``refusal`` is set, the node returns that e
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from threading import Event, Thread
 from types import TracebackType
@@ -13,12 +14,14 @@ from typing import Self
 
 import zmq
 
+from kvbus.core.operations import AWAIT_LINKS, AWAIT_STOP
 from kvbus.core.request import Call, ClientOrigin, NodeRequest, RequestColumns, ScanRequest
 from kvbus.core.tick import Tick
 from kvbus.errors import ClientError
 from kvbus.ports.mode import Limits
 from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import RequestParser, ServedKeyspace
+from kvbus.wire.fragments import Reassembly
 
 PARTITIONS = 8
 _OPERATIONS = {
@@ -56,7 +59,7 @@ class FakeStore:
 class FakeNode:
     """A node that serves ``store`` on a free loopback port until its ``with`` block exits.
 
-    ``frames`` lists the op and the number of operations of each received request, except for the initial hellos.
+    ``frames`` lists the op and the number of operations of each received request, except for those of the handshake.
     """
 
     def __init__(
@@ -106,10 +109,13 @@ class FakeNode:
         self.stop()
 
     def _serve(self) -> None:
+        reassemblies = defaultdict(lambda: Reassembly(self._limits.request_bytes))
         while not self._stopping.is_set():
             if self._socket.poll(5):
-                routing_id, body = self._socket.recv_multipart()
-                if not self.silent:
+                routing_id, *marker, body = self._socket.recv_multipart()
+                if marker:
+                    body = reassemblies[routing_id].add(body)
+                if body is not None and not self.silent:
                     self._request_parser.add(ClientOrigin(routing_id, False), body)
                     self._take_turn()
         self._socket.close(0)
@@ -152,6 +158,8 @@ class FakeNode:
 
     def _about_node(self, request: NodeRequest) -> None:
         call = request.call
+        if call.op in (AWAIT_LINKS, AWAIT_STOP):
+            return
         if call.op != "hello":
             self._note(call, 1)
         if call.op == "hello":
@@ -162,7 +170,19 @@ class FakeNode:
                 "epoch": 1,
                 "hash": "mmh3_x64_128",
                 "partitions": PARTITIONS,
-                "nodes": [{"name": address, "client": address, "status": "up"} for address in self.members],
+                "nodes": [
+                    {
+                        "name": address,
+                        "node_id": None,
+                        "client": address,
+                        "dc": "",
+                        "rack": "",
+                        "status": "up",
+                        "gossip_status": "up",
+                    }
+                    for address in self.members
+                ],
+                "moving": [],
                 "owners": self.owners,
             }
         elif call.op == "stats":

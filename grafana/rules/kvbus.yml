@@ -110,13 +110,12 @@ groups:
           summary: "{{ $labels.member }} of {{ $labels.cluster }} is being stopped and started repeatedly."
           runbook: docs/operations/runbooks.md#kvbusmemberrestarting
 
-      # The alerts about such a member's disk, clock and load cannot fire. Version 0.1.0 did not name its cluster.
+      # The alerts about such a member's disk, clock and load cannot fire.
       - alert: KvbusMemberNotScraped
         expr: >-
           avg by (job, namespace, cluster, member) (kvbus_member_state{state="up"}
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0.5
           unless on (job, namespace, cluster, member) label_replace(kvbus_build_info, "member", "$1", "node", "(.*)")
-          unless on (job, namespace) kvbus_build_info{cluster=""}
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -87,10 +87,10 @@ def read_members(topology: Mapping[str, object]) -> tuple[Member, ...]:
         Member(
             name=str(entry["name"]),
             client=None if entry["client"] is None else str(entry["client"]),
-            status=str(entry.get("gossip_status", entry["status"])),
-            node_id=str(entry.get("node_id") or ""),
-            dc=str(entry.get("dc", "")),
-            rack=str(entry.get("rack", "")),
+            status=str(entry["gossip_status"]),
+            node_id=str(entry["node_id"] or ""),
+            dc=str(entry["dc"]),
+            rack=str(entry["rack"]),
             is_leaving=entry.get("leaving") is True,
             is_gone=entry["status"] == "gone",
             is_witness=entry.get("witness") is True,
@@ -109,7 +109,7 @@ class UtilisationTracker:
     def update(self, node: str, now: float, stats: Mapping[str, int]) -> float | None:
         """Record a reply and return the utilisation since the previous one.
 
-        The result is None for a node's first reply and for older releases, which do not report their busy time.
+        The result is None for a node's first reply, and for a simulated node, which has no busy time.
         """
         if "loop_busy_ms_total" not in stats:
             return None
@@ -193,7 +193,7 @@ class ClusterMonitor:
         return View(
             cluster=self._cluster,
             members=members,
-            moving=len(cast("Sequence[object]", topology.get("moving", ()))),
+            moving=len(cast("Sequence[object]", topology["moving"])),
             replicas=max(map(len, owners)),
             dcs=Counter(members[node].dc for node in max(owners, key=len)),
             copysets=topology.get("copysets") is True,

@@ -223,12 +223,12 @@ class Restore:
         if clauses := space_shortages(
             SpaceRequest(
                 node,
-                int(size_bytes[reply.get("compresses", True)] * survey.shares.get(node, 0.0)),
+                int(size_bytes[reply["compresses"]] * survey.shares.get(node, 0.0)),
                 reply["room_mib"],
-                reply.get("disk_id"),
+                reply["disk_id"],
             )
             for node, reply in survey.replies.items()
-            if reply.get("room_mib") is not None
+            if reply["room_mib"] is not None
         ):
             raise ReadOnly(
                 f"the restore does not fit: {'; '.join(clauses)}; nothing was restored; enlarge the disk, add nodes, "

@@ -134,7 +134,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._values.delete(key)
 
     def incr(self, key: bytes) -> int:
-        """Count a finished task of a chord that version 0.6.0 has started, and return the count.
+        """Increment a counter of Celery's own chord step, and return the count.
 
         Args:
             key: The key of the chord's counter.
@@ -192,7 +192,6 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         is_nested = any(isinstance(each, GroupResult) for each in results)
         header = self.app.GroupResult(group_id, results)
         self._chord(group_id).begin(self._to_bytes(header.as_tuple()) if is_nested else None)
-        # Workers of version 0.6.0 need the saved group when the first task returns, so a generator cannot stay lazy.
         backend._apply_chord_incr((group_id, results), body, **kwargs)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
@@ -211,22 +210,20 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
             return None
         chord = self._chord(request.group)
         if not chord.is_known():
+            # Celery's own step reports that the chord has expired.
             return backend.on_chord_part_return(request, state, result, **kwargs)
         encoded = self._to_bytes([request.id, state, backend.encode_result(result, state)])
         if (size := chord.add_result(request.group_index, request.id, encoded)) is None:
             return None
-        parts, header = chord.results(size), None
-        if parts is None:
-            # Either a task was delivered twice, or a worker of version 0.6.0 has stored only the task's own result.
-            header = backend.restore_group(request.group, cache=False)
-            if header is None or len(header) != size or not header.ready():
-                return None
-        elif (nested := chord.nested_header()) is not None:
-            header = result_from_tuple(backend.decode(nested), self.app)
+        if (parts := chord.results(size)) is None:
+            # A task that was delivered twice has raised the count.
+            return None
+        nested = chord.nested_header()
+        header = None if nested is None else result_from_tuple(backend.decode(nested), self.app)
         if not chord.claim():
             return None
         try:
-            return self._start_body(maybe_signature(request.chord, app=self.app), parts or [], header)
+            return self._start_body(maybe_signature(request.chord, app=self.app), parts, header)
         finally:
             chord.finish()
             backend.delete_group(request.group)

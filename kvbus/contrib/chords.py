@@ -34,7 +34,7 @@ _POLL_SECONDS = 0.1
 class Chord:
     """One chord. Its keys are kept for at least ``ttl_ms`` after the latest task has returned.
 
-    ``counter`` is the key that Celery's own chord step increments, so workers of version 0.6.0 can take part.
+    ``counter`` is the key that counts the tasks that have returned.
     """
 
     def __init__(self, client: Client, values: SplitValues, counter: bytes, prefix: bytes, ttl_ms: int | None) -> None:
@@ -68,7 +68,7 @@ class Chord:
         self._increment(self._added)
 
     def is_known(self) -> bool:
-        """Return whether the chord has this state. It has none if version 0.6.0 started it, or if it expired."""
+        """Return whether the chord has this state. It has none after its keys have expired."""
         return self._values.read([self._size])[0].value is not None
 
     def add_result(self, index: int | None, task_id: str, result: bytes) -> int | None:

@@ -18,7 +18,7 @@ import re
 import shlex
 import sys
 import warnings
-from argparse import Action, ArgumentParser, ArgumentTypeError, Namespace
+from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
@@ -81,28 +81,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--kvbus-clocks",
         choices=_CLOCKS,
-        default="virtual",
-        action=_StoreClocks,
+        default="today",
         help="the clocks that show virtual time: all, from the real date (today, the default) or from a fixed "
         "date (virtual); the event loop's (loop); or none (real)",
     )
     group.addoption(
         "--kvbus-start", type=_starts, metavar="START", help="the start of the clocks, as a failed test prints it"
     )
-
-
-class _StoreClocks(Action):
-    """Notes that ``--kvbus-clocks`` was given. An omitted option means ``today``, but it still reads as ``virtual``."""
-
-    def __call__(
-        self, parser: ArgumentParser, namespace: Namespace, values: object, option_string: str | None = None
-    ) -> None:
-        namespace.kvbus_clocks, namespace.kvbus_clocks_given = values, True
-
-
-def _clocks_option(config: pytest.Config) -> str:
-    clocks = str(config.getoption("--kvbus-clocks"))
-    return "today" if clocks == "virtual" and not config.getoption("kvbus_clocks_given", False) else clocks
 
 
 def _starts(text: str) -> list[Start]:
@@ -230,8 +215,8 @@ def _marker(node: pytest.Item) -> pytest.Mark:
 
 def _with_options(config: pytest.Config, swept: int | None, settings: Mapping[str, object]) -> dict[str, Any]:
     """Complete a cluster's settings from the command line. ``swept`` is the current seed of ``--kvbus-seeds``."""
-    options = {name: config.getoption(f"--kvbus-{name}") for name in ("nodes", "mode", "seed")}
-    return {**options, "clocks": _clocks_option(config), **({} if swept is None else {"seed": swept}), **settings}
+    options = {name: config.getoption(f"--kvbus-{name}") for name in ("nodes", "mode", "seed", "clocks")}
+    return {**options, **({} if swept is None else {"seed": swept}), **settings}
 
 
 def _start(config: pytest.Config, swept: int | None, given: Mapping[str, object]) -> Cluster:
@@ -447,7 +432,7 @@ def _repeat_command(tests: Mapping[pytest.Item, Sequence[Start]], seed: int) -> 
     options = f"--kvbus-seed {seed}" if swept is None else f"--kvbus-seeds {swept}"
     if (nodes := config.getoption("--kvbus-nodes")) != _DEFAULT_NODES:
         options += f" --kvbus-nodes {nodes}"
-    if (clocks := _clocks_option(config)) != "today":
+    if (clocks := config.getoption("--kvbus-clocks")) != "today":
         options += f" --kvbus-clocks {clocks}"
     if starts := [f"{wall:.3f}/{monotonic:.3f}" for each in tests.values() for wall, monotonic in each]:
         options += f" --kvbus-start {','.join(starts)}"

@@ -22,7 +22,7 @@ def plan(
     connection: ClusterConnection, wanted: Mapping[str, KeyspaceSection], *, keeps_omitted: bool = False
 ) -> list[Step]:
     """Return the steps that make the cluster match ``wanted``. See :func:`plan_keyspaces`."""
-    reported = cast("Mapping[str, Mapping[str, object]]", connection.hello.get("modes", {}))
+    reported = cast("Mapping[str, Mapping[str, object]]", connection.hello["modes"])
     modes = {mode: reported_capabilities(connection.hello, mode) for mode in (*BUILT_IN, *reported)}
     if any(section.mode not in modes for section in wanted.values()):
         modes = {**installed_modes(), **modes}

@@ -33,7 +33,7 @@ def unreadable_rules(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def rule_difference(survey: Survey) -> Difference | None:
-    """Return how the members' rules differ, or None if they are equal. Earlier releases do not report their rules."""
+    """Return how the members' rules differ, or None if they are equal. An open node reports no rules."""
     ages: dict[int, dict[str, int]] = {}
     for name, report in survey.reports.items():
         if "access_rules_digest" in report.stats:

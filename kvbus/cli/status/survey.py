@@ -364,7 +364,7 @@ def skewed_clocks(reports: Mapping[str, NodeReport]) -> dict[str, float]:
 
 def clock_offset(stats: Mapping[str, int], begin: float, end: float) -> float:
     """Return how far a node's clock lies outside the interval in which ``stats`` were fetched, in signed seconds."""
-    moment = stats.get("wall_clock_s", begin)
+    moment = stats["wall_clock_s"]
     return max(0.0, moment - end) + min(0.0, moment - begin)
 
 

@@ -48,7 +48,7 @@ def dump(
     deadline_ms: DeadlineOption = _DEADLINE_MS,
     plain: Annotated[
         bool,
-        typer.Option("--plain", help="Omit the fields dumped_at_ms and dump_info, which an older kvbus load rejects."),
+        typer.Option("--plain", help="Omit the fields dumped_at_ms and dump_info, which other programs do not need."),
     ] = False,
 ) -> None:
     """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.

@@ -21,8 +21,7 @@ async def _status(call: Call) -> Response:
         client.hello(deadline_ms=_DEADLINE_MS), client.topology(deadline_ms=_DEADLINE_MS)
     )
     nodes = [
-        # Older nodes report only the state of their own link.
-        {**{name: node[name] for name in ("name", "dc", "rack")}, "status": node.get("gossip_status", node["status"])}
+        {**{name: node[name] for name in ("name", "dc", "rack")}, "status": node["gossip_status"]}
         for node in cast("Sequence[Fields]", topology["nodes"])
         if node["status"] != "gone"
     ]

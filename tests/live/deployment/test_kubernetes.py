@@ -1,6 +1,6 @@
 """The manifests in kubernetes/ and the Kubernetes provider, against a real control plane.
 
-``first_manifests`` holds the manifests as they were first released, for the tests of upgrades.
+``first_manifests`` holds the manifest as it was first released, whose volumes an upgrade must keep.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Namespace:
         return self.plane.run("kubectl", "--namespace", self.name, *arguments, check=check)
 
     def apply(self, folder):
-        return self.kubectl("apply", "--filename", f"{folder}/kvbus.yaml", "--filename", f"{folder}/autoscale.yaml")
+        return self.kubectl("apply", "--filename", f"{folder}/kvbus.yaml", "--filename", f"{CURRENT}/autoscale.yaml")
 
     def get(self, *what):
         return json.loads(self.kubectl("get", *what, "--output", "json").stdout)
@@ -56,16 +56,6 @@ class Namespace:
 
     def wait_for_pods(self, number):
         wait_for(lambda: len(self.get("pods")["items"]) == number, f"expected {number} pods", pause_seconds=0.2)
-
-    def wait_until_idle(self):
-        """Wait for the controller's status updates, with which a patch of the whole StatefulSet would conflict."""
-
-        def is_idle():
-            found = self.get("statefulset", "kvbus")
-            status = found["status"].get("observedGeneration"), found["status"]["replicas"]
-            return status == (found["metadata"]["generation"], found["spec"]["replicas"])
-
-        wait_for(is_idle, "the StatefulSet's status is stale", pause_seconds=0.2)
 
     def claims(self):
         """Return the ids of the volume claims that are neither being deleted nor left to the garbage collector."""
@@ -166,10 +156,7 @@ def test_the_pods_pass_pod_security_restricted_and_use_a_local_image(namespace, 
     assert [each["imagePullPolicy"] for pod in pods for each in pod["containers"]] == ["IfNotPresent"] * 2
 
 
-@pytest.mark.parametrize("upgraded", [False, True])
-def test_the_autoscaler_cannot_change_the_pod_template(namespace, upgraded):
-    if upgraded:
-        namespace.apply(FIRST)
+def test_the_autoscaler_cannot_change_the_pod_template(namespace):
     namespace.apply(CURRENT)
     patch = json.dumps([{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": "other"}])
     account = f"--as=system:serviceaccount:{namespace.name}:kvbus-autoscale"
@@ -177,32 +164,18 @@ def test_the_autoscaler_cannot_change_the_pod_template(namespace, upgraded):
     assert "Forbidden" in done.stderr
 
 
-@pytest.mark.parametrize("installed", [CURRENT, FIRST])
-def test_the_provider_adds_and_removes_pods_with_either_role(namespace, provider, installed):
-    namespace.apply(installed)
-    namespace.wait_until_idle()
+def test_the_provider_adds_and_removes_pods(namespace, provider):
+    namespace.apply(CURRENT)
     after_leaving = seen(3)
     provider().add("kvbus-3", after_leaving)
     assert namespace.replicas == 4
-    namespace.kubectl("apply", "--filename", f"{installed}/autoscale.yaml")
+    namespace.kubectl("apply", "--filename", f"{CURRENT}/autoscale.yaml")
     restarted = provider()
     assert (restarted.starting(after_leaving), restarted.left(after_leaving)) == (["kvbus-3"], [])
     left_again = View(members=(*after_leaving.members, Member(name="kvbus-3", is_gone=True)))
     assert restarted.left(left_again) == ["kvbus-3"]
-    namespace.wait_until_idle()
     restarted.remove("kvbus-3", left_again)
     assert namespace.replicas == 3
-
-
-def test_a_running_provider_follows_the_upgrade_of_its_role(namespace, provider):
-    namespace.apply(FIRST)
-    namespace.wait_until_idle()
-    pods = provider()
-    pods.add("kvbus-3", seen(count=3))
-    namespace.kubectl("apply", "--filename", f"{CURRENT}/autoscale.yaml")
-    namespace.wait_until_idle()
-    pods.add("kvbus-4", seen(count=4))
-    assert namespace.replicas == 5
 
 
 def test_the_provider_does_not_overwrite_a_concurrent_change(namespace, provider):

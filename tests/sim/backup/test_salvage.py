@@ -164,10 +164,10 @@ def test_cl_one_takes_a_complete_backup_while_a_majority_is_left():
     assert (entries["bank"].is_degraded, found["bank"]) == (False, rows)
 
 
-def test_survivor_of_an_earlier_version_is_named_instead_of_being_counted_as_empty():
-    found = Survey(1, {"n1": {"exportable": {"cp": []}}}, {"n2": NoQuorum("down")}, (), 3)
+def test_survivor_whose_mode_has_no_salvage_is_named_instead_of_being_counted_as_empty():
+    found = Survey(1, {"n1": {"exportable": {"cp": []}, "remains": {}}}, {"n2": NoQuorum("down")}, (), 3)
     backup = Backup(BackupOptions(run_id=b"run", allows_stale=True), lambda done, total: None)
-    with pytest.raises(Unsupported, match=r"n1 cannot export .* upgrade kvbus"):
+    with pytest.raises(Unsupported, match=r"n1 cannot export .* with --ks"):
         next(backup._salvage(["bank"], "cp", found))
 
 

@@ -10,10 +10,8 @@ from unittest.mock import patch
 import pytest
 from celery import Celery
 from celery.app.task import Context
-from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature
 from celery.exceptions import ChordError
-from celery.utils.functional import regen
 from kombu.exceptions import EncodeError
 
 from kvbus import ClientError
@@ -54,10 +52,6 @@ class Header:
     def finish(self, *indexes, result=None):
         for index in indexes:
             self.app.backend.mark_as_done(self.ids[index], result or index, self.request(index))
-
-    def finish_as_0_6_0(self, index):
-        self.app.backend.store_result(self.ids[index], index, "SUCCESS")
-        KeyValueStoreBackend.on_chord_part_return(self.app.backend, self.request(index), "SUCCESS", index)
 
 
 def stored_keys(app):
@@ -136,31 +130,6 @@ def test_a_redelivery_starts_the_body_if_the_last_worker_has_died(app, monkeypat
         header.finish(0)
     header.finish(0)
     assert app.bodies == [[0]]
-
-
-def test_chords_finish_during_an_upgrade_from_0_6_0(app):
-    started_by_old = Header(app, 2)
-    KeyValueStoreBackend._apply_chord_incr(
-        app.backend, (started_by_old.id, [*map(app.AsyncResult, started_by_old.ids)]), None
-    )
-    old_first, old_last = Header(app, 2).start(), Header(app, 2).start()
-    app.set_current()
-    for header in (started_by_old, old_first):
-        header.finish_as_0_6_0(0)
-        header.finish(1)
-    old_last.finish(0)
-    old_last.finish_as_0_6_0(1)
-    assert app.bodies == [[0, 1]] * 3
-
-
-def test_a_worker_of_0_6_0_finishes_a_chord_whose_header_is_a_generator(app):
-    header = Header(app, 2)
-    header.start(regen(map(app.AsyncResult, header.ids)))
-    assert app.GroupResult.restore(header.id, app=app) is not None
-    app.set_current()
-    header.finish_as_0_6_0(0)
-    header.finish_as_0_6_0(1)
-    assert app.bodies == [[0, 1]]
 
 
 @pytest.mark.parametrize("expires", [600, None])

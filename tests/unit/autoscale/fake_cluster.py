@@ -116,25 +116,27 @@ def by_command(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], 
 
 
 def by_kubernetes(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:
-    kept: dict[str, Any] = {"replicas": 3, "annotations": {}}
+    spec, config_map = SimpleNamespace(replicas=3), SimpleNamespace(data={})
 
-    def read(name: str, namespace: str, _request_timeout: int) -> object:
-        metadata = SimpleNamespace(resource_version="1", annotations=kept["annotations"])
-        return SimpleNamespace(metadata=metadata, spec=SimpleNamespace(replicas=kept["replicas"]))
-
-    def change(name: str, namespace: str, patch: list[dict[str, Any]], _request_timeout: int) -> None:
-        _, annotations, replicas = (each["value"] for each in patch)
+    def scale(name: str, namespace: str, patch: list[dict[str, Any]], _request_timeout: int) -> None:
+        replicas = patch[-1]["value"]
 
         def take() -> None:
-            pods = range(max(replicas, kept["replicas"]))[min(replicas, kept["replicas"]) :]
-            for number in pods:
-                (cluster.start if replicas > kept["replicas"] else cluster.end)(f"n-{number}")
-            kept.update(replicas=replicas, annotations=annotations)
+            for number in range(*sorted((replicas, spec.replicas))):
+                (cluster.start if replicas > spec.replicas else cluster.end)(f"n-{number}")
+            spec.replicas = replicas
 
         cluster.deed(take)
 
-    apps = SimpleNamespace(read_namespaced_stateful_set=read, patch_namespaced_stateful_set=change)
-    return lambda: KubernetesProvider("n", "data", apps)
+    def record(name: str, namespace: str, patch: list[dict[str, Any]], _request_timeout: int) -> None:
+        cluster.deed(partial(setattr, config_map, "data", patch[-1]["value"]))
+
+    apps = SimpleNamespace(
+        read_namespaced_stateful_set_scale=lambda *_, **__: SimpleNamespace(spec=spec),
+        patch_namespaced_stateful_set_scale=scale,
+    )
+    core = SimpleNamespace(read_namespaced_config_map=lambda *_, **__: config_map, patch_namespaced_config_map=record)
+    return lambda: KubernetesProvider("n", "data", apps, core)
 
 
 def by_folder(cluster: FakeCluster, patch: pytest.MonkeyPatch) -> Callable[[], Provider]:

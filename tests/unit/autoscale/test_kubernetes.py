@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.autoscale.providers.kubernetes import KubernetesError, KubernetesProvider
 from kvbus.autoscale.view import Member, View
-from tests.fake_kubernetes import FakeKubernetes
+from tests.fake_kubernetes import CONFIG_MAP, FakeKubernetes
 from tests.kubernetes_packages import need_kubernetes
 from tests.live.threads import serving
 from tests.unit.autoscale.fake_cluster import seen
@@ -20,7 +20,8 @@ def provider(server: FakeKubernetes, name: str = "kvbus") -> KubernetesProvider:
     settings.host = f"http://127.0.0.1:{server.server_port}"
     settings.proxy = None
     settings.retries = False
-    return KubernetesProvider(name, "data", client.AppsV1Api(client.ApiClient(settings)))
+    api = client.ApiClient(settings)
+    return KubernetesProvider(name, "data", client.AppsV1Api(api), client.CoreV1Api(api))
 
 
 @pytest.fixture
@@ -72,8 +73,14 @@ def test_concurrent_change_to_the_statefulset_is_not_overwritten(server: FakeKub
 
 
 def test_missing_statefulset_is_named_in_the_error(server: FakeKubernetes) -> None:
-    with pytest.raises(KubernetesError, match="StatefulSet other in data: Not Found"):
+    with pytest.raises(KubernetesError, match=r"StatefulSet other in data: Not Found$"):
         provider(server, "other").new_name(seen())
+
+
+def test_missing_config_map_names_the_manifest(server: FakeKubernetes) -> None:
+    del server.found[CONFIG_MAP]
+    with pytest.raises(KubernetesError, match=r"Not Found; apply kubernetes/autoscale\.yaml"):
+        provider(server).new_name(seen())
 
 
 def test_members_that_were_scaled_away_get_their_pods_back(server: FakeKubernetes) -> None:

@@ -14,7 +14,7 @@ from kvbus.autoscale.policy import Decision, Rules, Sample
 from kvbus.autoscale.providers.command import CommandFailed, CommandProvider
 from kvbus.autoscale.providers.local import LocalProvider, lock_cluster
 from kvbus.autoscale.settings import autoscale_settings
-from kvbus.autoscale.view import Member, UtilisationTracker, View, read_members
+from kvbus.autoscale.view import Member, UtilisationTracker, View
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder, planned_node
 from kvbus.store.disk_reserve import disk_usage
@@ -142,11 +142,6 @@ def test_new_name_gets_a_number_if_members_have_none() -> None:
 def test_invalid_command_is_rejected(command: str) -> None:
     with pytest.raises(ConfigError):
         CommandProvider(command, "true")
-
-
-def test_members_are_read_from_an_older_versions_topology() -> None:
-    entry = {"name": "n1", "client": None, "status": "up"}
-    assert read_members({"nodes": [entry]}) == (Member(name="n1"),)
 
 
 def test_disk_share_is_own_data_over_own_data_plus_free_space() -> None:

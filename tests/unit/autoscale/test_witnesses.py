@@ -17,11 +17,12 @@ from kvbus.local import add_node
 
 def cluster(monkeypatch, **dcs):
     """Return a ``Watch`` of members in these data centres. The member named witness is idle and has a full disk."""
+    common = {"node_id": None, "rack": "", "status": "up", "gossip_status": "up"}
     nodes = [
-        {"name": name, "client": f"tcp://{name}:1", "status": "up", "dc": dc, "witness": name == "witness"}
+        {"name": name, "client": f"tcp://{name}:1", "dc": dc, "witness": name == "witness", **common}
         for name, dc in dcs.items()
     ]
-    topology = {"nodes": nodes, "owners": [[0, 1]]}
+    topology = {"nodes": nodes, "owners": [[0, 1]], "moving": []}
     client = SimpleNamespace(hello=lambda: {"cluster": "kv"}, topology=lambda: topology)
     monkeypatch.setattr(ClusterMonitor, "_client", lambda self: nullcontext(client))
 

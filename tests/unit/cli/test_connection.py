@@ -57,7 +57,7 @@ def test_command_does_not_write_to_a_foreign_cluster_on_its_port(tmp_path: Path)
 
 
 def test_node_without_an_advertised_address_shows_the_one_used() -> None:
-    entry = {"name": "n1", "dc": "d", "rack": "r", "weight": 1.0, "status": "up"}
-    for advertised in (None, "tcp://0.0.0.0:7400"):
-        (view,) = connection.node_views({"nodes": [{**entry, "client": advertised}]}, "tcp://db:7400")
-        assert view.client == "tcp://db:7400"
+    entry = {"name": "n1", "node_id": None, "client": None, "dc": "d", "rack": "r", "weight": 1.0}
+    entry |= {"status": "up", "gossip_status": "up", "witnesses": []}
+    (view,) = connection.node_views({"nodes": [entry]}, "tcp://db:7400")
+    assert view.client == "tcp://db:7400"

@@ -24,7 +24,8 @@ def account(
     leaders: tuple[int | None, ...] = (0, 1),
     stats: Mapping[str, int] | None = None,
 ) -> NodeReport:
-    nodes = [{"name": each, "dc": "dc1", "rack": "r1", "weight": 1.0, "client": "tcp://h:1"} for each in NAMES]
+    common = {"node_id": None, "dc": "dc1", "rack": "r1", "weight": 1.0, "client": "tcp://h:1", "witnesses": []}
+    nodes = [{"name": each, **common} for each in NAMES]
     topology = {
         "epoch": 1,
         "nodes": [
@@ -32,6 +33,7 @@ def account(
         ],
         "owners": [[0, 1, 2], [2, 1, 0]],
         "leaders": leaders,
+        "moving": [],
     }
     return NodeReport({"node": name}, topology, stats or {"answered_total": 0}, node_views(topology, "tcp://h:1"))
 

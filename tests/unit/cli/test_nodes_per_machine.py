@@ -102,7 +102,9 @@ def test_check_config_warns_if_machines_are_not_racks(tmp_path):
 def test_check_warns_without_failing(monkeypatch, host, warns):
     check = import_module("kvbus.cli.status.check")
     nodes = [{"client": f"tcp://{host}:7400"}, {"client": f"tcp://{host}:7410"}, {"client": None}]
-    found = Survey("a", {"cluster": "c", "keyspaces": {}}, {"nodes": nodes, "owners": [[0, 1], [1, 2]]}, [], {})
+    found = Survey(
+        "a", {"cluster": "c", "keyspaces": {}}, {"nodes": nodes, "owners": [[0, 1], [1, 2]], "moving": []}, [], {}
+    )
     monkeypatch.setattr(check, "connected", lambda *_: nullcontext())
     monkeypatch.setattr(check, "survey_cluster", lambda *_: found)
     monkeypatch.setattr(check, "findings", lambda _: [])
@@ -118,7 +120,7 @@ def test_check_warns_if_the_raft_groups_cannot_use_all_nodes(monkeypatch, groups
     found = Survey(
         "a",
         {"cluster": "c", "keyspaces": {}},
-        {"nodes": nodes, "owners": [[0, 1], [2, 3]], "raft_groups": groups},
+        {"nodes": nodes, "owners": [[0, 1], [2, 3]], "moving": [], "raft_groups": groups},
         [],
         {},
     )

@@ -1,9 +1,5 @@
 """The summary of ``kvbus slowlog`` points to the node that is slow now."""
 
-from time import time
-
-import pytest
-
 from kvbus.cli.admin_requests import NodeResult
 from kvbus.cli.status import diagnostics
 from tests.unit.cli.invocation import kvbus
@@ -12,15 +8,16 @@ ENTRY = {"op": "put", "ks": "default", "key": b"k", "keys": 1, "outcome": "ok", 
 CLIENT = {"name": "shop", "address": "", "user": ""}
 
 
-@pytest.mark.parametrize("clock", [{"now_ms": 10**12}, {}], ids=["a wrong clock", "an earlier version"])
-def test_summary_covers_a_stated_recent_period(clock, monkeypatch):
-    now_ms = clock.get("now_ms", round(time() * 1000))
+def test_summary_covers_a_stated_recent_period_on_the_clock_of_the_node(monkeypatch):
+    now_ms = 10**12
     entries = [
         ENTRY | {"client": CLIENT, "at_ms": now_ms - age_ms, "waited_for": [name]}
         for name, age_ms in [("n3", 0)] * 2 + [("n2", 40_000)] * 9
     ]
     monkeypatch.setattr(diagnostics, "members", lambda _: {})
-    monkeypatch.setattr(diagnostics, "broadcast", lambda *_: [NodeResult("n1", {"entries": entries} | clock, None)])
+    monkeypatch.setattr(
+        diagnostics, "broadcast", lambda *_: [NodeResult("n1", {"entries": entries, "now_ms": now_ms}, None)]
+    )
     recent = kvbus("slowlog")
     assert "slow in the last 30 s" in recent
     assert recent.endswith("n3 (2)")

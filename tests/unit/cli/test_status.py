@@ -18,7 +18,7 @@ SIZES = {"engine_log_bytes": 200_000, "engine_table_bytes": 3_000_000, "disk_fre
 SURVEY = Survey(
     "n1",
     {"cluster": "kv", "keyspaces": {}},
-    {"epoch": 1, "owners": []},
+    {"epoch": 1, "owners": [], "moving": []},
     [view("n1"), view("n2"), view("n3")],
     {
         "n1": NodeReport({"version": "0.1.0"}, stats=SIZES),

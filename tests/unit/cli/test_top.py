@@ -94,7 +94,7 @@ def test_a_frame_names_the_node_that_is_being_repaired() -> None:
     assert "Repairing n2: n1 sent 7 missing records in the last 10 s." in text
 
 
-def test_a_node_of_an_earlier_version_has_no_rates() -> None:
+def test_a_node_without_counters_has_no_rates() -> None:
     figures = StatsWindow()
     for second in range(3):
         figures.add_sample(second, {"engine_keys": 5})
@@ -159,7 +159,7 @@ def test_a_keyspace_that_is_too_small_to_measure_is_not_shown_as_empty() -> None
     assert " ".join(shown.getvalue().splitlines()[-1].split()) == "bank 0 0 0 0 < 10 kB –"
 
 
-def test_nodes_of_an_earlier_version_have_no_load_sections() -> None:
+def test_nodes_without_counters_have_no_load_sections() -> None:
     assert load_sections([stats_window({}, {})]) == []
 
 

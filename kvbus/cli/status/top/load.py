@@ -30,7 +30,7 @@ def refusal_note(windows: Mapping[str, StatsWindow]) -> str:
 
 
 def load_sections(windows: Collection[StatsWindow]) -> list[RenderableType]:
-    """Render the background work and the keyspaces. Nodes of earlier versions report neither."""
+    """Render the background work and the keyspaces, if any node has reported them."""
     sections = (_background(windows), _keyspaces(windows))
     return [part for section in sections if section is not None for part in ("", section)]
 
