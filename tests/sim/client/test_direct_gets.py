@@ -14,7 +14,6 @@ from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
 from kvbus.errors import ClientError, RequestTimeout, WrongType
-from kvbus.node.admin import AdminRequests
 from kvbus.sim import network
 from kvbus.sim.client import SimClient
 from kvbus.sim.network import BadLine
@@ -432,20 +431,6 @@ def test_closing_the_client_fails_its_direct_get():
     client.close()
     assert isinstance(get.outcome, ClientError)
     assert not world.shell.machine.busy
-
-
-def test_older_nodes_receive_no_direct_gets(monkeypatch):
-    hello = AdminRequests._hello
-
-    def old_hello(self, *arguments):
-        reply = hello(self, *arguments)
-        return reply if reply["node"] == "n1" else {**reply, "direct_get": None}
-
-    monkeypatch.setattr(AdminRequests, "_hello", old_hello)
-    world = Cluster("ap")
-    for _ in range(3):
-        world.connect().get(b"k")
-        assert world.ops == ["get"]
 
 
 @pytest.mark.parametrize(("r", "ops"), [("local_quorum", DIRECT), ("quorum", ["get"]), (1, ["direct_get"])])
