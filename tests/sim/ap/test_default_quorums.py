@@ -7,6 +7,7 @@ import pytest
 from kvbus.config.data_centres import Sites
 from kvbus.config.node_config import NodeConfig
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology.features import FEATURES
 from kvbus.errors import BadRequest
 from kvbus.sim import world as world_module
 from kvbus.testing.plugin import _simulated
@@ -47,7 +48,7 @@ def test_default_quorums_grow_with_the_replicas_of_one_data_centre(default_world
     ("replicas", "op", "fields"),
     [
         (3, "replicas", {"replicas": {"dc1": 3, "west": 3}}),
-        (4, "join", {"name": "n9", "dc": "west", "voter": "v", **ADDRESSES}),
+        (4, "join", {"name": "n9", "dc": "west", "voter": "v", "features": [*FEATURES], **ADDRESSES}),
     ],
     ids=["replicas", "join"],
 )
