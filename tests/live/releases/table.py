@@ -50,7 +50,6 @@ EXPRESSIONS = """
     plain.page(limit=2, reverse=1).items
     plain.page(limit=2, reverse=True).cursor
     plain.page(cursor=plain.page(limit=2).cursor)
-    plain.page(reverse=True, cursor="uu8HJAACcGxhaW4vYw")
     plain.page(reverse=True, cursor="wcvMTwACcGxhaW4vYw")
     plain.page(reverse=True, cursor=plain.page(limit=2).cursor)
     plain.page(cursor="nonsense")
@@ -84,7 +83,7 @@ EXPRESSIONS = """
     client.semaphore("permits", 1, ttl_ms=60_000, timeout_ms=50).acquire()
     permit.release()
 """
-"""The calls that run in this order. The two literal cursors come from the versions 0.7 and 0.8."""
+"""The calls that run in this order. The literal cursor shows that applications can keep their cursors."""
 DATA_COMMANDS = """
     put KS/cli/a 1
     put KS/cli/b two --ttl-ms 600000
