@@ -1,5 +1,5 @@
 # promtool test rules grafana/rules_test.yml: checks that each alert fires when it should, not earlier, and without
-# other alerts. Nodes whose kvbus_build_info has no cluster label represent earlier versions.
+# other alerts. A test with only one cluster may omit the label cluster of kvbus_build_info.
 rule_files: [rules/kvbus.yml]
 evaluation_interval: 1m
 

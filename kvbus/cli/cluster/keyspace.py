@@ -138,7 +138,6 @@ def add(
     All nodes serve the keyspace, including those that join later. You can add a cluster's first CP keyspace only while
     all members are up, and its first requests wait a second or two for the Raft elections.
     """
-    mode = match_mode(mode, BUILT_IN)
     settings: dict[str, object] = {
         "mode": mode,
         "r": _quorum(r),

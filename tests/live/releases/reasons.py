@@ -33,6 +33,12 @@ _ACCEPTED = "(?!raises)"
 
 REASONS = [
     Break(
+        r"plain.page\(reverse=True, cursor=plain.page\(limit=2\)",
+        _ACCEPTED,
+        "raises BadRequest",
+        "A cursor fits only its own bounds and direction",
+    ),
+    Break(
         "model: (plain JSON|secret|outdated|sorted list|clamped number|stripped text|rounded number)",
         _ACCEPTED,
         _REFUSED,
