@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Mapping
@@ -37,6 +38,8 @@ def node(config: ConfigOption) -> None:
         log_file = os.path.abspath(os.environ[LOG_VARIABLE]) if os.environ.get(LOG_VARIABLE) else None
         from kvbus.runtime.server import run_node
 
+        # The collection before the node serves need not examine the imported modules.
+        gc.freeze()
         os.chdir("/")
         # This covers the files that an engine's library creates.
         os.umask(0o077)
