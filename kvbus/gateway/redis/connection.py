@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import cast
 
 import structlog
 from prometheus_client import Counter
 
-from kvbus.gateway.redis.job import SET, Job, Pending
+from kvbus.gateway.redis.job import SET, Call, Job, Pending
 from kvbus.gateway.redis.parser import MAX_REQUEST_BYTES, ProtocolError, RequestParser, RequestTooLarge
 from kvbus.gateway.redis.replies import OK, RedisError, Reply, encode, encode_in_steps, needs_steps
 from kvbus.gateway.redis.requests.store import MIN_READ_KEYS
@@ -32,6 +32,12 @@ _LINGER_SECONDS = 2.0
 _PROTOCOL = "redis"
 # Clients such as redis-py recognize only this exact message.
 _TOO_MANY_CLIENTS = RedisError("max number of clients reached")
+
+
+def _reads_nothing_new(job: Job, replies: Sequence[Reply | Pending]) -> bool:
+    """Return whether the last job in ``replies`` needs no memory beyond the key that the job before it reads."""
+    is_short = isinstance(job.work, Call) and job.work.command.has_short_reply
+    return is_short and len(replies) > 1 and isinstance(previous := replies[-2], Job) and previous.keys == job.keys
 
 
 class RedisConnection(asyncio.Protocol):
@@ -189,7 +195,7 @@ class RedisConnection(asyncio.Protocol):
                 if isinstance(reply, Pending):
                     reply.request_bytes += parser.request_bytes
                     self._in_flight_bytes += reply.request_bytes
-                    if isinstance(reply, Job) and reply.kind != SET:
+                    if isinstance(reply, Job) and reply.kind != SET and not _reads_nothing_new(reply, replies):
                         reply.read_keys = len(reply.keys)
                         self._read_keys += reply.read_keys
                 if is_exclusive or session.has_quit or self._is_over_budget():

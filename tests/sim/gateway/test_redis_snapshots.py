@@ -109,7 +109,7 @@ def test_sets_in_the_reply_of_a_transaction_count_with_their_memory(gateway, mon
     assert "read fewer keys" in redis.pipeline("MULTI", *["SUNION a b"] * 5, "EXEC")[-1]
 
 
-def test_watch_names_no_key_that_a_reservation_or_a_fence_deletes(cluster, gateway):
+def test_watch_names_no_key_that_a_reservation_deletes(cluster, gateway):
     redis, replies = gateway.connect("one"), []
     redis("SET other v")
     node, watch = cluster.world.open_plain_client("n1"), {"op": "watch", "ks": "one", "placement": "one"}
@@ -121,7 +121,6 @@ def test_watch_names_no_key_that_a_reservation_or_a_fence_deletes(cluster, gatew
         False,
         True,
     ]
-    assert not gateway.loop.run_until_complete(own._retire_id(b"k", b"id", 1000)).replayed
     redis("SET k v")
     node.ask({**watch, "position": replies[0]["position"]}, replies.append, patience=5.0)
     cluster.sleep(0.5)

@@ -50,7 +50,7 @@ def test_protocol_specification_names_every_operation_and_option() -> None:
 
 
 # The parser puts these fields into the columns or the call, or they are reserved.
-NOT_IN_OPTIONS = {"ctx", "ctxs", "rev", "any_type", "session", "seq"}
+NOT_IN_OPTIONS = {"ctx", "ctxs", "rev", "any_type", "session", "seq", "retire"}
 
 
 def served(*modes):

@@ -25,6 +25,7 @@ class Command:
         writes: Whether the command can change a key.
         needs_cp: Whether every form of the command needs a CP keyspace. Other commands check their own options.
         spreads: Whether the command accepts keys with different tags, and then handles each key separately.
+        has_short_reply: Whether the reply is a number or a status, however large the set or the hash is.
     """
 
     run: Callable[[View, list[bytes]], Reply]
@@ -33,6 +34,7 @@ class Command:
     writes: bool = False
     needs_cp: bool = False
     spreads: bool = False
+    has_short_reply: bool = False
 
 
 COMMANDS: Mapping[bytes, Command] = {
@@ -80,23 +82,23 @@ COMMANDS: Mapping[bytes, Command] = {
     b"HGETALL": Command(hashes.hgetall, 2),
     b"HKEYS": Command(hashes.hkeys, 2),
     b"HVALS": Command(hashes.hvals, 2),
-    b"HLEN": Command(hashes.hlen, 2),
-    b"HEXISTS": Command(hashes.hexists, 3),
-    b"HSTRLEN": Command(hashes.hstrlen, 3),
+    b"HLEN": Command(hashes.hlen, 2, has_short_reply=True),
+    b"HEXISTS": Command(hashes.hexists, 3, has_short_reply=True),
+    b"HSTRLEN": Command(hashes.hstrlen, 3, has_short_reply=True),
     b"HSCAN": Command(hashes.hscan, -3),
-    b"HSET": Command(hashes.hset, -4, writes=True),
-    b"HMSET": Command(hashes.hset, -4, writes=True),
-    b"HDEL": Command(hashes.hdel, -3, writes=True),
-    b"HSETNX": Command(hashes.hsetnx, 4, writes=True, needs_cp=True),
-    b"HINCRBY": Command(hashes.hincrby, 4, writes=True, needs_cp=True),
+    b"HSET": Command(hashes.hset, -4, writes=True, has_short_reply=True),
+    b"HMSET": Command(hashes.hset, -4, writes=True, has_short_reply=True),
+    b"HDEL": Command(hashes.hdel, -3, writes=True, has_short_reply=True),
+    b"HSETNX": Command(hashes.hsetnx, 4, writes=True, needs_cp=True, has_short_reply=True),
+    b"HINCRBY": Command(hashes.hincrby, 4, writes=True, needs_cp=True, has_short_reply=True),
     b"HINCRBYFLOAT": Command(hashes.hincrbyfloat, 4, writes=True, needs_cp=True),
     b"SMEMBERS": Command(sets.smembers, 2),
-    b"SISMEMBER": Command(sets.sismember, 3),
+    b"SISMEMBER": Command(sets.sismember, 3, has_short_reply=True),
     b"SMISMEMBER": Command(sets.smismember, -3),
-    b"SCARD": Command(sets.scard, 2),
+    b"SCARD": Command(sets.scard, 2, has_short_reply=True),
     b"SSCAN": Command(sets.sscan, -3),
-    b"SADD": Command(sets.sadd, -3, writes=True),
-    b"SREM": Command(sets.srem, -3, writes=True),
+    b"SADD": Command(sets.sadd, -3, writes=True, has_short_reply=True),
+    b"SREM": Command(sets.srem, -3, writes=True, has_short_reply=True),
     b"SPOP": Command(sets.spop, -2, writes=True, needs_cp=True),
     b"SRANDMEMBER": Command(sets.srandmember, -2),
     b"SMOVE": Command(sets.smove, 4, _TWO_KEYS, writes=True, needs_cp=True),

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvbus.core.typed.writes import incremented
+from kvbus.core.typed.writes import Increment, incremented
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.cp.frames import OperationResult, Success
 from kvbus_modes.cp.raft.entries import Change, Writes, apply, expiry_of, make_record, read_record
@@ -126,6 +126,6 @@ def read_receipt(record: bytes | None) -> Success:
 
 def _sum(number: bytes, delta: bytes) -> bytes | ClientError:
     try:
-        return b"%d" % incremented(number, int(delta))
+        return b"%d" % incremented(number, Increment.parse(delta))
     except BadRequest as error:
         return error.as_answer()

@@ -38,7 +38,7 @@ from kvbus_modes.cp.raft.entries import read_record
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.calls import Calls, by_group
 from kvbus_modes.cp.requests.dispatch import Dispatcher
-from kvbus_modes.cp.requests.engine_reads import get_prefix, read_from_engine, with_unread
+from kvbus_modes.cp.requests.engine_reads import append_ttls, get_prefix, read_from_engine, with_unread
 from kvbus_modes.cp.requests.group_request import (
     GroupRequest,
 )
@@ -288,11 +288,13 @@ class ReadIndexReads:
             self._fall_back_to_leader(read, now, out)
             return
         results = [*map(read_record, records, repeat(read.wall_ms))]
+        if read.request.options.with_ttl:
+            append_ttls(records, results, read.wall_ms)
         if results.count((0, [])) > records.count(None):
             # An expired value may be reported as absent only after the leader has removed it, so the leader serves this
             # read.
             self._fall_back_to_leader(read, now, out)
-        elif len(results) < len(read.keys):
+        elif len(results) < len(read.keys) or read.request.options.with_ttl:
             self._calls.complete(read.request, 0, read.started_at, with_unread(results, len(read.keys)), 0, now, out)
         else:
             self._calls.complete_gets(read.request, results, out)
