@@ -121,7 +121,7 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
     accepted = {
         key: value for key, value in settings.items() if key in capabilities.settings or key not in CONSISTENCY_SETTINGS
     }
-    # A node of an earlier version refuses a setting that it does not know, so defaults are not sent.
+    # Defaults are not sent, because a member that lacks the feature of a setting refuses even its default.
     unusual = {key: value for key, value in accepted.items() if key in _QUORUMS or value != getattr(_DEFAULTS, key)}
     if existing is None:
         return [Step("add", name, {"mode": settings["mode"], **unusual}, {})]
