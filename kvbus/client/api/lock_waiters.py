@@ -25,8 +25,6 @@ STALL_SECONDS = 1.0
 """Any waiter may act if the first one is this late, because a signal handler may have interrupted its thread."""
 _SPARE_SHARE, _USABLE_SHARE = 0.25, 0.9
 """Pauses may take the first share of a backlog's spare time, which ends at the second share of the timeout."""
-_SHORT_TIMEOUT_SECONDS = 2.0
-"""A pause takes so much of a shorter timeout that the waiters behind it would time out."""
 
 
 class Wakeup(Protocol):
@@ -63,6 +61,7 @@ class WaitQueue:
 
     Attributes:
         failure: The error of the latest attempt of any waiter.
+        timed_out_at: The latest time at which a waiter has timed out.
     """
 
     def __init__(self) -> None:
@@ -75,9 +74,7 @@ class WaitQueue:
         """Forget everything, because nobody has polled while the queue was empty."""
         self.failure: ClientError | None = None
         self._opened_at = self._seen_since = now
-        self._poll_at = self._polled_at = -inf
-        # The latest time at which the first waiter of a backlog has timed out.
-        self._overloaded_at = -inf
+        self._poll_at = self._polled_at = self.timed_out_at = -inf
         self._pause_seconds = FIRST_POLL_SECONDS
         # The values that the latest poll has found. They have not changed since ``_seen_since``.
         self._seen: Mapping[bytes, bytes | None] = {}
@@ -174,13 +171,6 @@ class WaitQueue:
         """Record that another holder has taken a key that seemed free."""
         self._taken_at[key] = now
 
-    def record_timeout(self, waiter: Waiter, now: float) -> None:
-        """Record that a waiter has not got a key in time."""
-        with self._lock:
-            is_long = waiter.deadline - waiter.joined_at >= _SHORT_TIMEOUT_SECONDS
-            if is_long and len(self._waiters) > 1 and next(iter(self._waiters)) is waiter:
-                self._overloaded_at = now
-
     def begin_turn(self, key: bytes) -> LockTurn:
         """Return the turn of the lease that has acquired ``key``."""
         with self._lock:
@@ -208,25 +198,22 @@ class WaitQueue:
     def _yields_until(self, waiter: Waiter, turn: LockTurn) -> float:
         """Return the time after which ``waiter`` leaves no key to other clients, because its timeout is near.
 
-        That is half of its timeout. However, the first waiter of a backlog is always late, so it still pauses after a
-        turn that has met a competitor. Only a pause can reveal a competitor, so a waiter with a long timeout also
-        spends a share of the backlog's spare time on pauses, or makes a whole pause if the backlog times out anyway.
+        The first waiter of a backlog is always late, and only a pause can reveal a competitor. The pause therefore
+        lasts as long as the waiters can afford: a share of their spare time until a competitor is known, and then up to
+        the first one's timeout. A backlog that times out anyway makes a whole pause.
         """
         halfway, waited_seconds = waiter.time_at(0.5), turn.released_at - waiter.joined_at
-        is_short = waiter.deadline - waiter.joined_at < _SHORT_TIMEOUT_SECONDS
-        if waited_seconds <= 0 or (is_short and not turn.waited_seconds):
+        if waited_seconds <= 0:
             return halfway
-        seconds = poll_seconds(turn.held_seconds)
-        if not is_short and len(self._waiters) > 1 and self._overloaded_at >= turn.released_at - turn.held_seconds / 2:
-            # The first waiter is always about to time out, so a pause that ended at its deadline would be too brief.
+        seconds, last = poll_seconds(turn.held_seconds), next(reversed(self._waiters), waiter)
+        # The queue is assumed to keep the pace at which it has served the waiters ahead of this one.
+        queue_seconds = max(0, len(self._waiters) - 1) * waited_seconds / max(1, waiter.ahead)
+        spare_seconds = last.time_at(_USABLE_SHARE) - queue_seconds - turn.released_at
+        if last is not waiter and spare_seconds < 0 and self.timed_out_at >= turn.released_at - turn.held_seconds / 2:
             return max(halfway, turn.released_at + seconds)
         if not turn.waited_seconds:
-            # The queue is assumed to keep the pace at which it has served the waiters ahead of this one.
-            queue_seconds = max(0, len(self._waiters) - 1) * waited_seconds / max(1, waiter.ahead)
-            last = next(reversed(self._waiters), waiter)
-            spare_until = min(waiter.time_at(_USABLE_SHARE), last.time_at(_USABLE_SHARE) - queue_seconds)
-            pauses = 1 + waited_seconds / turn.held_seconds
-            seconds = min(seconds, (spare_until - turn.released_at) * _SPARE_SHARE / pauses)
+            spare_seconds = min(spare_seconds, waiter.time_at(_USABLE_SHARE) - turn.released_at)
+            seconds = min(seconds, spare_seconds * _SPARE_SHARE / (1 + waited_seconds / turn.held_seconds))
         return min(max(halfway, turn.released_at + seconds), waiter.deadline)
 
     def _first(self) -> Waiter | None:

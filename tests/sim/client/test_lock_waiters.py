@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import tracemalloc
 from contextlib import suppress
 
 import pytest
@@ -116,16 +117,16 @@ async def test_a_client_with_waiters_leaves_permits_to_another_client(kvbus_clus
 
 
 @pytest.mark.parametrize(
-    ("tasks", "least_share"),
-    [(20, 1 / 4), (24, 1 / 7), (200, 1 / 4)],
-    ids=["late backlog", "backlog with little time to spare", "backlog that times out"],
+    ("tasks", "timeout_ms", "least_share"),
+    [(20, 5000, 1 / 4), (24, 5000, 1 / 7), (200, 5000, 1 / 4), (40, 1000, 1 / 4)],
+    ids=["late backlog", "backlog with little time to spare", "backlog that times out", "short timeouts"],
 )
-async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cluster, tasks, least_share):
+async def test_a_backlog_with_timeouts_leaves_permits_to_another_client(kvbus_cluster, tasks, timeout_ms, least_share):
     async def work(client):
         await asyncio.sleep(random.uniform(0, 2))
         while True:
             with suppress(LockTimeout):
-                async with new_lock(client, 3, timeout_ms=5000):
+                async with new_lock(client, 3, timeout_ms=timeout_ms):
                     holders.append(client)
                     await asyncio.sleep(random.uniform(0.4, 0.6))
 
@@ -154,6 +155,21 @@ async def test_the_cost_of_a_permit_does_not_grow_with_the_number_of_waiters(kvb
     monkeypatch.setattr(Waiter, "time_at", lambda waiter, share: estimates.append(share) or time_at(waiter, share))
     async with kvbus_cluster.async_client() as client:
         assert 0 < await estimates_per_permit(200) < 2 * await estimates_per_permit(40)
+
+
+async def test_the_memory_of_a_waiter_does_not_grow_with_the_number_of_permits(kvbus_cluster):
+    async def bytes_of_waiters(size):
+        tracemalloc.start()
+        waiters = [asyncio.create_task(new_lock(client, size).acquire()) for _ in range(100)]
+        await asyncio.sleep(0)
+        size_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert all(each.cancel() for each in waiters)
+        await asyncio.wait(waiters)
+        return size_bytes
+
+    async with kvbus_cluster.async_client() as client:
+        assert await bytes_of_waiters(1024) < 2 * await bytes_of_waiters(2)
 
 
 async def test_a_client_without_a_competitor_meets_timeouts_that_leave_no_time_to_yield(kvbus_cluster):
