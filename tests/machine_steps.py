@@ -19,7 +19,14 @@ NODES = (A, B, C)
 
 
 class QuietMachine(ClientMachine):
-    """A machine whose ``flush`` omits the standing requests for a node's stop and for its links."""
+    """A machine whose ``flush`` omits the standing requests for a node's stop and for its links.
+
+    It does not wait for the nodes' first reports.
+    """
+
+    def __init__(self, *arguments, **options) -> None:
+        super().__init__(*arguments, **options)
+        self.links.is_new = False
 
     def flush(self, now: float) -> list[Send]:
         return [send for send in super().flush(now) if body(send)["op"] not in (AWAIT_STOP, AWAIT_LINKS)]

@@ -91,6 +91,7 @@ _NIGHTLY = (
     "sim/client/test_client_discovery.py",
     "sim/client/test_job_store.py",
     "sim/client/test_lock_sharing.py",
+    "sim/client/test_new_clients.py",
     "sim/client/test_partial_outages.py",
     "sim/client/test_seeded_tests.py",
     "sim/client/test_service_recipe.py",

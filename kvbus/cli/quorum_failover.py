@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvbus.client import Client
 from kvbus.client.api.operation import Operation
 from kvbus.core.capabilities import keyspace_capabilities
-from kvbus.errors import ClientError, NoQuorum
+from kvbus.errors import ClientError, NoQuorum, UnknownKeyspace
 
 _PROBE_MS = 1000
 
@@ -19,6 +19,7 @@ class FailoverClient(Client):
     """A client that repeats a request on a further node after a definite ``no_quorum``, and then stays there.
 
     A request to an AP keyspace is not repeated, because the user chooses its coordinator by the order of the addresses.
+    A request whose keyspace is unknown to a node without a majority is repeated in every mode.
     An admin request is not repeated, because its command has checked it against the first node's view of the cluster.
 
     Attributes:
@@ -50,12 +51,31 @@ class FailoverClient(Client):
         self._successor = Client(address, **self._client_settings.arguments())
         return True
 
+    def hello_for(self, keyspace: str) -> Mapping[str, object]:
+        """Return the node's ``hello``, after leaving each node that may be too outdated to know ``keyspace``."""
+        hello = self.hello()
+        while keyspace not in cast("Mapping[str, object]", hello["keyspaces"]):
+            if not (self._is_in_minority() and self.move_on()):
+                break
+            hello = self.hello()
+        return hello
+
+    def _is_in_minority(self) -> bool:
+        """Return whether the node reaches no majority of the members, so that it may lack a new keyspace."""
+        nodes = cast("Sequence[Mapping[str, object]]", self.topology()["nodes"])
+        statuses = [node["status"] for node in nodes if node["status"] != "gone"]
+        return 2 * statuses.count("up") <= len(statuses)
+
     def _may_repeat(self, operation: Operation) -> bool:
-        outcome = operation.outcome
-        if not (isinstance(outcome, NoQuorum) and outcome.definite) or operation.kind.startswith("admin."):
+        outcome, keyspace = operation.outcome, operation.params.keyspace
+        if operation.kind.startswith("admin.") or not self.candidates:
             return False
-        hello = self._first_hello
-        return hello is not None and not keyspace_capabilities(hello, operation.params.keyspace).uses_quorums
+        if isinstance(outcome, UnknownKeyspace):
+            return self._is_in_minority()
+        if not (isinstance(outcome, NoQuorum) and outcome.definite) or (hello := self._first_hello) is None:
+            return False
+        is_listed = keyspace in cast("Mapping[str, object]", hello["keyspaces"])
+        return not (is_listed and keyspace_capabilities(hello, keyspace).uses_quorums)
 
     @cached_property
     def _first_hello(self) -> Mapping[str, object] | None:

@@ -15,21 +15,21 @@ from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.quorum import as_count
 
-_REFRESH_SECONDS, _UNLISTED_SECONDS = 60.0, 1.0
-"""A keyspace can be changed or added while a connection lasts. The second interval applies to an unknown name."""
+_REFRESH_SECONDS, _RECENT_SECONDS = 60.0, 1.0
+"""A keyspace can be changed or added while a connection lasts. The second interval applies in case of doubt."""
 _HELLO = RequestParams(DEFAULT_KEYSPACE, DEFAULT_DEADLINE_MS, (("v", PROTOCOL_VERSION),))
 
 
 class _Hello(Operation):
-    __slots__ = ("_modes",)
+    __slots__ = ("_modes", "_sent_at")
 
     def __init__(self, modes: KeyspaceModes, now: float) -> None:
         super().__init__("hello", _HELLO, None)
-        self._modes, self.deadline = modes, now + DEFAULT_DEADLINE_MS / 1000
+        self._modes, self._sent_at, self.deadline = modes, now, now + DEFAULT_DEADLINE_MS / 1000
 
     def settle(self, outcome: Outcome) -> None:
         if isinstance(outcome, Mapping):
-            self._modes.learn(outcome)
+            self._modes.learn(outcome, self._sent_at)
 
 
 class KeyspaceModes:
@@ -37,13 +37,12 @@ class KeyspaceModes:
 
     Attributes:
         is_known: Whether any node has replied to a hello.
-        asked_at: The time of the latest hello.
         ap: The keyspaces whose writes cannot be repeated. A reply with a revision removes its keyspace.
         puts_answer_gets: The keyspaces in which a get directly after a successful put can only return that put's value.
     """
 
     def __init__(self) -> None:
-        self.is_known, self.asked_at = False, 0.0
+        self.is_known, self._asked_at, self._learned_at = False, 0.0, 0.0
         self.ap: set[str] = set()
         self.puts_answer_gets: Container[str] = ()
         self._listed: Container[str] = ()
@@ -51,10 +50,11 @@ class KeyspaceModes:
         self._placements: dict[str, str] = {}
         self._shift = 0
 
-    def learn(self, hello: Fields) -> None:
+    def learn(self, hello: Fields, now: float) -> None:
         """Replace the knowledge with a node's reply to ``hello``."""
         keyspaces = {name: _as_map(settings) for name, settings in _as_map(hello.get("keyspaces")).items()}
         self.is_known, self._listed, self._placements = True, keyspaces, {}
+        self._asked_at, self._learned_at = max(self._asked_at, now), now
         self.ap = {name for name, settings in keyspaces.items() if settings.get("mode") == "ap"}
         self.puts_answer_gets = {name for name, settings in keyspaces.items() if _put_answers_get(settings)}
         if type(partitions := hello.get("partitions")) is int:
@@ -63,11 +63,17 @@ class KeyspaceModes:
                 if settings.get("mode") == "cp":
                     self._placements[name] = str(settings.get("placement", "keys"))
 
-    def refresh(self, keyspace: str, now: float) -> list[Operation]:
+    def is_recent(self, now: float) -> bool:
+        """Return whether a node has just confirmed the knowledge."""
+        return now < self._learned_at + _RECENT_SECONDS
+
+    def refresh(self, keyspace: str, now: float, *, is_in_doubt: bool = False) -> list[Operation]:
         """Return the hello to send, if one is due, because the client relies on its knowledge of ``keyspace``."""
-        if now < self.asked_at + (_REFRESH_SECONDS if keyspace in self._listed else _UNLISTED_SECONDS):
+        if now < self._asked_at + (
+            _RECENT_SECONDS if is_in_doubt or keyspace not in self._listed else _REFRESH_SECONDS
+        ):
             return []
-        self.asked_at = now
+        self._asked_at = now
         return [_Hello(self, now)]
 
     def record_ap(self, keyspace: str) -> None:

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Mapping
 from math import inf
 
 from kvbus.client.machine.link_reports import LinkReports
-from kvbus.client.machine.node_selection import LinkReport, NodeLinks, Reason
+from kvbus.client.machine.node_selection import LinkReport, LinkState, NodeLinks, Reason
 from kvbus.client.replies import Fields
 from kvbus.core.health.round_trips import RoundTrips
 from kvbus.core.operations import AWAIT_LINKS
@@ -40,6 +40,8 @@ _QUIET_SECONDS = 2.0
 _VERDICT_SECONDS = 3.0
 """A client without requests follows a late ping for at most this long, which suffices to find the link slow."""
 _CONFIRMATION_SECONDS = 0.25
+_ROUND_TRIPS_TO_REPORT = 8
+"""A new client needs this many round trips to learn of a node, connect to it and get its report."""
 _REPEAT_SECONDS = 5.0
 """The interval of probes. It can be long, because a node that recovers replies to the requests that it has received."""
 
@@ -74,7 +76,7 @@ class NodeHealth:
         self.isolated: list[str] = []
         self.due_at, self.is_due = inf, False
         self.confirming: list[str] = []
-        self._confirmed_by = 0.0
+        self._confirmed_by, self._reported_by = 0.0, inf
 
     def _dc_of(self, address: str) -> str | None:
         return self.dcs.get(address)
@@ -214,6 +216,25 @@ class NodeHealth:
         self.confirming = [each for each in self.confirming if not is_due and self._links.is_usable(each, now)]
         return bool(self.confirming)
 
+    def has_reports(self) -> bool:
+        """Return whether two nodes have reported that all is well, or else every node that can be reached has reported.
+
+        A node without a complaint leaves ``await_links`` unanswered, so its reply to a probe counts as its report.
+        """
+        nodes = self._links.nodes.values()
+        reports = [node.report for node in nodes if node.notified_at > -inf]
+        is_well = all(each and not (each.unreachable or each.slow or each.probation) for each in reports)
+        return (is_well and len(reports) > 1) or all(
+            node.notified_at > -inf or node.state is LinkState.DOWN or node.failure for node in nodes
+        )
+
+    def awaits_reports(self, now: float) -> bool:
+        """Return whether a new client still waits for :meth:`has_reports`. The first call starts that brief wait."""
+        if self._reported_by == inf:
+            seconds = min(map(self.round_trips.latest, filter(self._links.is_up, self._links.nodes)))
+            self._reported_by = now + _CONFIRMATION_SECONDS + _ROUND_TRIPS_TO_REPORT * seconds
+        return now < self._reported_by
+
     def is_reported_as_hung(self, address: str) -> bool:
         """Return whether another node reports that ``address`` hangs."""
         name = self._names().get(address)
@@ -239,7 +260,7 @@ class NodeHealth:
             if node.await_at <= now:
                 node.await_at, version = inf, node.report.version if node.report else 0
                 requests.append((address, dumps({"id": AWAIT_LINKS_ID, "op": AWAIT_LINKS, "version": version})))
-                if address in self.confirming:
+                if address in self.confirming or self._links.is_new:
                     requests.append((address, _PROBE_BODY))
             self.due_at = min(self.due_at, node.probe_at, node.await_at)
         self._are_pings_due = False

@@ -45,6 +45,8 @@ class Reason(IntFlag):
 
 _CAPPED = Reason.PROBATION | Reason.BLAMED | Reason.SLOW
 """The reasons that apply to nodes that work. They count against at most half of the nodes."""
+_OUT_OF_TOUCH = Reason.BLAMED | Reason.SLOW | Reason.OUTDATED | Reason.ISOLATED
+"""The reasons that a node may have missed a change of the cluster."""
 
 
 class LinkReport(NamedTuple):
@@ -99,6 +101,7 @@ class NodeLinks:
     Attributes:
         changed: Whether addresses were added or removed, so that the I/O layer must open or close connections.
         any_up: Whether any node is reachable.
+        is_new: Whether the ranking still lacks the nodes' first reports. See :meth:`NodeHealth.awaits_reports`.
         outdated: The nodes that need a new connection, because the current one uses outdated credentials.
         local: The local nodes, which are preferred. An empty set means no preference.
         choices: The node that was chosen for each replica set. It is valid until ``review_at``.
@@ -107,7 +110,7 @@ class NodeLinks:
     def __init__(self, seeds: Sequence[str]) -> None:
         self._seeds = tuple(seeds)
         self.nodes = {address: NodeRecord() for address in seeds}
-        self.changed, self.any_up = True, False
+        self.changed, self.any_up, self.is_new = True, False, False
         self.outdated: dict[str, None] = {}
         self.local: frozenset[str] = frozenset()
         self.choices: dict[int, str] = {}
@@ -217,6 +220,10 @@ class NodeLinks:
         if now >= self.review_at:
             self.review(now)
         return address in self._usable
+
+    def is_current(self, address: str, now: float) -> bool:
+        """Return whether no node is known or likely to have a better view of the cluster than ``address``."""
+        return not self.is_new and self.rank(address, now) & _OUT_OF_TOUCH <= self.rank(self.choose((), 0, now), now)
 
     def choose(self, replicas: Sequence[str], index: int, now: float) -> str | None:
         """Return one of the nodes with the best rank, or None if no node is up.

@@ -19,6 +19,7 @@ from kvbus.errors import (
     ShuttingDown,
     StaleEpoch,
     TooLarge,
+    UnknownKeyspace,
     Unsupported,
 )
 
@@ -78,9 +79,12 @@ class RetryPolicy:
             self._refresh_topology()
         elif isinstance(error, NoQuorum) and not self._is_direct and not operation.tries:
             # Another node, preferably in another data centre, may reach the replicas that this node cannot.
-            self._links.avoid_local(address, now + BRIEF_AVOID_SECONDS)
+            self._links.avoid_local(address, now + (AVOID_SECONDS if self._links.is_new else BRIEF_AVOID_SECONDS))
         elif isinstance(error, ReadOnly) and operation.kind in WRITES:
             if not self._leave_read_only_node(operation, address, now):
+                return False
+        elif isinstance(error, UnknownKeyspace):
+            if self._links.is_current(address, now):
                 return False
         elif error.details.get("cause") == WITHDRAWN:
             self._links.renew()

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
-from itertools import chain
 from math import inf
 from typing import Any
 
@@ -19,7 +18,6 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
 from kvbus.client.machine.batching import FRAME_KEYS, Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
-from kvbus.client.machine.queued_gets import can_answer
 from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat, write_reply
 from kvbus.client.machine.routing import ANY_NODE
 from kvbus.client.machine.shared_writes import grouped, transaction_of
@@ -27,11 +25,11 @@ from kvbus.client.machine.state_machine import ClientMachine, Send, with_gets
 from kvbus.client.machine.timeouts import closed_in_flight, is_past_halfway
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply
 from kvbus.client.settings import ClientSettings
-from kvbus.errors import ClientError, RequestTimeout
+from kvbus.errors import ClientError, Overloaded, RequestTimeout
 from kvbus.rejections import rejected_field
 
-_SMOOTHING = 1 / 8
-"""The weight of the latest call in the average duration, as in TCP's estimate of the round-trip time."""
+_HELLO_SECONDS = 0.1
+"""How long a refused operation waits for the hello that shows the mode of its keyspace."""
 
 
 class _Call:
@@ -60,8 +58,6 @@ class RetryingMachine(ClientMachine):
         self._time = 0.0
         # Whether the latest call has got a prompt result, so that no failover explains a long queue.
         self._is_healthy = False
-        # The average duration of the calls that have got a prompt result.
-        self._call_seconds = 0.0
         # The running calls, by their first operation.
         self._running: dict[Operation, _Call] = {}
         self._settled: list[Attempt] = []
@@ -134,30 +130,25 @@ class RetryingMachine(ClientMachine):
     def _needs_call(self, operation: Operation) -> bool:
         """Return whether to repeat an operation of a CP keyspace.
 
-        Repeated puts on one key take a round trip each. If their queue is too long for that, they are left to the
-        base class after half of their deadline. It sends them once, in a shared frame.
+        Repeated puts on one key take a round trip each. A put that still has a queue behind it after half of its
+        deadline is therefore left to the base class, which sends the queue once, in a shared frame.
         """
-        if not can_repeat(operation):
-            return False
-        is_late = operation.kind == "put" and is_past_halfway(operation, self._time)
-        return not (is_late and self._is_healthy and self._is_queue_too_long(operation))
+        is_late = operation.kind == "put" and self._is_healthy and is_past_halfway(operation, self._time)
+        return can_repeat(operation) and not (is_late and self._key_orders.queue_behind(operation))
 
-    def _is_queue_too_long(self, put: Operation) -> bool:
-        """Return whether one call after the other may leave an operation too little time to replace a lost reply.
-
-        The duration is known only for puts and the gets that they answer, so any other queue counts as too long.
-        """
-        queue, needed_until = self._key_orders.queue_behind(put), self._time + FIRST_ATTEMPT_SECONDS
-        if queue and (put.params.keyspace, put.key) in self.held_keys:
+    def _should_retry(
+        self, operation: Operation, error: ClientError, address: str, is_batched: bool, now: float
+    ) -> bool:
+        """Also retry a temporary refusal in an AP keyspace, if the keyspace may have been switched to CP."""
+        keyspace = operation.params.keyspace
+        is_in_doubt = keyspace in self._modes.ap and not self._modes.is_recent(now) and can_repeat(operation)
+        if is_in_doubt:
+            self._waiting += self._modes.refresh(keyspace, now, is_in_doubt=True)
+        if super()._should_retry(operation, error, address, is_batched, now):
             return True
-        for operation in chain((put,), queue) if queue else ():
-            if operation.kind == "put" and operation.params.options == put.params.options:
-                needed_until += self._call_seconds
-            elif operation.kind != "get" or not can_answer(put, operation):
-                return True
-            if needed_until > operation.deadline:
-                return True
-        return False
+        operation.due = now + _HELLO_SECONDS
+        is_temporary = error.definite and isinstance(error, TEMPORARY) and not isinstance(error, Overloaded)
+        return is_in_doubt and is_temporary and not is_past_halfway(operation, operation.due)
 
     def _start_call(self, operations: Sequence[Operation]) -> None:
         first, frame = operations[0], Frame(ANY_NODE)
@@ -212,8 +203,6 @@ class RetryingMachine(ClientMachine):
     def _complete(self, call: _Call, outcomes: Sequence[Outcome]) -> None:
         is_prompt = self._time < call.started_at + FIRST_ATTEMPT_SECONDS
         self._is_healthy = is_prompt and not isinstance(outcomes[0], (RequestTimeout, *TEMPORARY))
-        if self._is_healthy:
-            self._call_seconds += (self._time - call.started_at - self._call_seconds) * _SMOOTHING
         if isinstance(outcomes[0], RequestTimeout):
             for operation in call.frame.operations:
                 self._shed_queue(operation, call.started_at, self._time)

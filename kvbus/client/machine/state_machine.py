@@ -183,6 +183,7 @@ class ClientMachine:
         frame_keys: int = FRAME_KEYS,
     ) -> None:
         self.links = NodeLinks(addresses)
+        self.links.is_new = routing != "direct"
         self.unmatched_replies = 0
         self.degraded_writes = self.gets_from_puts = 0
         self.watches = Watches(self)
@@ -297,6 +298,8 @@ class ClientMachine:
             self._send_renewals(table, sends, now)
         if self._unanswered.may_release:
             self._waiting[:0] = self._unanswered.release()
+        if self.links.is_new and self.links.any_up:
+            self._await_reports(table, now)
         waiting = self._waiting
         if not (waiting and self.links.any_up and self._has_room()):
             return sends
@@ -321,6 +324,20 @@ class ClientMachine:
         if self._waiting and not self._has_room():
             self._expire_waiting(now)
         return sends
+
+    def _await_reports(self, table: RoutingTable | None, now: float) -> None:
+        """Delay the operations that a new client cannot afford to send to a faulty node, until it can rank the nodes.
+
+        A write may get an unknown outcome there, a hello an outdated list of keyspaces, and a retry another refusal.
+        """
+        delayed = {each: None for each in self._waiting if each.kind in WRITES or each.kind == "hello" or each.tries}
+        if (table is not None and self._health.has_reports()) or (delayed and not self._health.awaits_reports(now)):
+            self.links.is_new = False
+        elif delayed := {each: None for each in delayed if not is_past_halfway(each, now)}:
+            self._waiting = [operation for operation in self._waiting if operation not in delayed]
+            self._delayed += delayed
+            for operation in delayed:
+                operation.due = now
 
     def _hellos(self, now: float) -> list[Send]:
         sends = [Send(address, _UNTRACKED, AWAIT_STOP_BODY) for address in self._handshakes.take_await_stop_addresses()]
@@ -483,6 +500,8 @@ class ClientMachine:
         except CborError:
             self.unmatched_replies += 1
             return
+        if self.links.is_new:
+            self._release_delayed(now)
         request_id = reply.get("id")
         if (
             type(request_id) is not int
@@ -550,15 +569,18 @@ class ClientMachine:
         for operation, outcome in zip(operations, results, strict=True):
             if isinstance(outcome, ClientError) and (not is_pinned or _is_about_connection(outcome)):
                 is_batched = len(operations) > 1 and (is_frame_rejected or operation.kind == "get")
-                if (
-                    operation not in final
-                    and self._retry_policy.should_retry(operation, outcome, request.address, is_batched, now)
-                    and (not isinstance(outcome, Overloaded) or self._throttle.allows(operation, now))
-                ):
+                if operation not in final and self._should_retry(operation, outcome, request.address, is_batched, now):
                     retries[operation] = None
                 elif isinstance(outcome, RequestTimeout):
                     self._shed_queue(operation, request.sent_at, now)
         return retries
+
+    def _should_retry(
+        self, operation: Operation, error: ClientError, address: str, is_batched: bool, now: float
+    ) -> bool:
+        return self._retry_policy.should_retry(operation, error, address, is_batched, now) and (
+            not isinstance(error, Overloaded) or self._throttle.allows(operation, now)
+        )
 
     def _end_frame(self, frame: Frame, results: Sequence[Outcome], retries: Collection[Operation], now: float) -> None:
         """Complete the operations of a frame with their results, except for the ``retries``, which are sent again."""
@@ -724,8 +746,11 @@ class ClientMachine:
             self._room -= len(operations)
             self._waiting += self._key_orders.begin(operations, now)
         if self._delayed:
-            self._waiting += [operation for operation in self._delayed if operation.due <= now]
-            self._delayed = [operation for operation in self._delayed if operation.due > now]
+            self._release_delayed(now)
+
+    def _release_delayed(self, now: float) -> None:
+        self._waiting[:0] = [operation for operation in self._delayed if operation.due <= now]
+        self._delayed = [operation for operation in self._delayed if operation.due > now]
 
     def _reject_surplus(self, operations: list[Operation]) -> None:
         """Count the pending operations, and remove and fail those of ``operations`` that exceed the limit."""
@@ -878,8 +903,7 @@ class ClientMachine:
         else:
             self.links.set(address, LinkState.UP)
             self.links.record_recovery(address, now)
-            self._modes.learn(reply)
-            self._modes.asked_at = now
+            self._modes.learn(reply, now)
             if reply.get("stopping") is True:
                 self.links.avoid(address, inf, Reason.STOPPING)
             if self._has_choice:

@@ -66,6 +66,14 @@ def test_a_keyspace_command_repeats_its_checks_on_the_majority(cluster):
     assert "keyspace orders already exists" in added.stderr
     assert kvbus(cluster.addresses[1:], "keyspace", "drop", "old", "--yes").exit_code == 0
     assert "there is no keyspace old" in kvbus(cluster.addresses, "keyspace", "set", "old", "--w", "1").stderr
+    assert "unknown_keyspace" in kvbus(cluster.addresses[::-1], "put", "key", "value", "--ks", "old").stderr
+
+
+def test_only_the_majority_decides_that_a_keyspace_is_unknown(cluster):
+    assert kvbus(cluster.addresses[1:], "keyspace", "add", "new", "--typed").exit_code == 0
+    for command in ("put key value", "get key", "incr count", "scan", "delete key"):
+        assert kvbus(cluster.addresses, *command.split(), "--ks", "new").exit_code == 0, command
+    assert "unknown_keyspace" in kvbus(cluster.addresses, "get", "key", "--ks", "typo").stderr
 
 
 def test_an_ap_request_and_a_command_with_one_address_stay_on_the_isolated_node(cluster):

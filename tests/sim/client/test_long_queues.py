@@ -28,14 +28,17 @@ async def test_only_a_short_series_of_fenced_transactions_keeps_its_order(kvbus_
 
 @pytest.mark.parametrize(("options", "puts"), [({}, 3.8), ({"ttl_ms": 60_000}, 3.4)], ids=["plain", "ttl"])
 async def test_repeatable_puts_leave_time_for_the_modify_calls_behind_them(kvbus_cluster, options, puts):
-    """The puts need ``puts`` seconds if each of them takes a round trip."""
+    """The puts need ``puts`` seconds if each of them takes a round trip, and the other calls need 1.9 s."""
     kvbus_cluster.delay("n1 | n2 | n3", ms=10)
     async with AsyncClient.from_url(kvbus_cluster.url(), retry_writes=True) as client:
         await client.put("key", "warm")
         started_at = kvbus_cluster.now()
         await asyncio.gather(*(client.put("key", "timed") for _ in range(10)))
         put_seconds = (kvbus_cluster.now() - started_at) / 10
+        started_at = kvbus_cluster.now()
+        await client.modify("key", lambda _: b"timed", **options)
+        modify_seconds = kvbus_cluster.now() - started_at
         calls = [client.put("key", "put") for _ in range(int(puts / put_seconds))]
-        calls += [client.modify("key", lambda _: b"new", **options) for _ in range(int((4.6 - puts) / put_seconds))]
+        calls += [client.modify("key", lambda _: b"new", **options) for _ in range(int(1.9 / modify_seconds))]
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
     assert [each for each in outcomes if isinstance(each, Exception)] == []

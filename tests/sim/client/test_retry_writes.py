@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -216,7 +217,7 @@ def test_a_call_that_needs_most_of_its_deadline_succeeds(world, key, keyspace):
 
 def test_requests_are_not_copied_while_their_node_answers_earlier_ones(world, key):
     faulty = Faulty(world, "keys")
-    faulty.client.get(key)
+    faulty.client.delete(key)
     deliver, start = faulty._shell.deliver_reply, world.timeline.now
 
     def deliver_slowly(*reply):
@@ -245,9 +246,9 @@ def test_the_puts_and_gets_of_a_hot_key_share_requests(world, key, keyspace, exp
     assert [request["op"] for request in faulty.requests if {"key", "keys", "put"} & {*request}] == expected
 
 
-@pytest.mark.parametrize(("deadline_share", "is_repeatable"), [(0.7, True), (1.5, False)])
+@pytest.mark.parametrize(("deadline_share", "is_repeatable"), [(0.45, True), (1.5, False)])
 @pytest.mark.parametrize("has_gets", [False, True])
-def test_queued_puts_lose_their_ids_only_if_they_would_miss_their_deadline(
+def test_queued_puts_lose_their_ids_only_after_half_of_their_deadline(
     world, key, deadline_share, is_repeatable, has_gets
 ):
     faulty = Faulty(world, "keys")
@@ -263,6 +264,20 @@ def test_queued_puts_lose_their_ids_only_if_they_would_miss_their_deadline(
                 pipeline.get(key, deadline_ms=10_000)
     assert faulty.other.get(key).value == b"%d" % (count - 1)
     assert any(request["op"] == "mput" for request in faulty.requests) is not is_repeatable
+
+
+@pytest.mark.parametrize("keyspace", ["cp", "ap"])
+@pytest.mark.kvbus(mode="sim", keyspaces={"cp": "cp", "ap": {"mode": "ap", "availability": "quorum"}})
+def test_a_refusal_shows_whether_a_keyspace_is_still_ap(kvbus_cluster, keyspace):
+    with Client.from_url(f"{kvbus_cluster.url('n1', keyspace=keyspace)}&retry_writes=true") as client:
+        client.ping()
+        client._simulation.machine._modes.record_ap(keyspace)
+        kvbus_cluster.partition("n1 | n2,n3")
+        kvbus_cluster.sleep(5)
+        timeline = kvbus_cluster.world.timeline
+        timeline.at(timeline.now + 1, kvbus_cluster.world.heal)
+        with nullcontext() if keyspace == "cp" else pytest.raises(NoQuorum):
+            assert client.put("key", "value", deadline_ms=20_000).rev
 
 
 @pytest.mark.parametrize("count", [1, 2])
