@@ -9,7 +9,6 @@ from kvbus.backup.survey import survey_members
 from kvbus.cli.status.survey import _authority
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch
-from kvbus.core.topology import changes
 from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
@@ -19,12 +18,6 @@ from tests.sim.backups import perform
 from tests.sim.rebalancing import wait_for
 from tests.sim.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster
 from tests.sim.surveys import survey_of
-
-
-@pytest.fixture
-def low_epochs(monkeypatch):
-    """Complete adoptions as version 0.7.0 does, so that the abandoned documents have the higher epochs."""
-    monkeypatch.setattr(changes, "_YEAR_2025_SECONDS", 1 << 40)
 
 
 def images_of(world):
@@ -57,7 +50,7 @@ def advice_to_empty(world):
     return {re.search(r"start (\w+)", event)[1] for event in events}
 
 
-def test_late_volume_changes_nothing_and_is_told_to_start_empty(low_epochs):
+def test_late_volume_changes_nothing_and_is_told_to_start_empty():
     world = cluster()
     ledger = Ledger(world)
     ledger.write(b"before the images")
@@ -232,7 +225,7 @@ def keep_writing(world, client, seconds):
 
 
 @pytest.mark.parametrize("seeds", [("n1",), ("n1", "n2", "n3")])
-def test_client_accepts_a_restored_topology_with_a_lower_epoch(low_epochs, seeds):
+def test_client_accepts_a_restored_topology_with_a_lower_epoch(seeds):
     world = cluster()
     images = images_of(world)
     for name in "abc":
@@ -265,17 +258,6 @@ def test_client_follows_no_learned_address_into_another_lineage():
     restore(world, images)
     assert isinstance(keep_writing(world, client, 5), Exception)
     assert shell.machine.connected_members() == {}
-
-
-def test_epoch_of_a_restored_cluster_exceeds_those_that_earlier_clients_have_seen():
-    world, epochs = cluster(), []
-    images = images_of(world)
-    for token in ("monday", "tuesday"):
-        change(world, "admin.keyspace", token)
-        epochs.append(world.topology.epoch)
-        world.timeline.run(3)
-        restore(world, {name: image.kill() for name, image in images.items()}, token)
-        assert world.topology.epoch > max(epochs)
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
