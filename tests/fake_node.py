@@ -28,6 +28,7 @@ _OPERATIONS = {
     "get": frozenset({"r", "pr", "cl", "with_ttl"}),
     "put": frozenset({"w", "pw", "cl", "ttl_ms", "ctx"}),
     "delete": frozenset({"w", "pw", "cl", "ctx"}),
+    "touch": frozenset({"ttl_ms"}),
     "scan": frozenset({"r", "pr", "cl"}),
 }
 
@@ -142,6 +143,8 @@ class FakeNode:
             call.error = self.refusal
         elif columns.kind == "get":
             call.values[slot], call.tokens[slot] = self.store.get(key)
+        elif columns.kind == "touch":
+            call.fields = {"touched": bool(self.store.get(key)[0])}
         else:
             call.tokens[slot] = self.store.put(key, columns.values[index], columns.contexts[index])
 

@@ -223,6 +223,9 @@ class BlockingShell:
         with self._guard:
             for operation in operations:
                 self._shell.submit(operation)
+        self._wait(operations)
+
+    def _wait(self, operations: Sequence[Operation]) -> None:
         self._pass_time(lambda: all(operation.outcome is not None for operation in operations))
 
     def start_probe(self, params: RequestParams, key: str, pause_seconds: float) -> Callable[[], bool]:
@@ -278,8 +281,8 @@ class SimClient(BlockingOperations):
         deadline_ms: int = 5000,
     ) -> None:
         blocking = self._simulation = self._blocking = BlockingShell(shell, pass_time)
-        defaults, retry_writes = RequestParams(keyspace, deadline_ms, NO_OPTIONS), shell.settings.retry_writes
-        super().__init__(defaults, blocking.now, blocking.sleep, blocking.rng.random, retry_writes=retry_writes)
+        defaults = RequestParams(keyspace, deadline_ms, NO_OPTIONS)
+        super().__init__(defaults, blocking.now, blocking.sleep, blocking.rng.random)
 
     def close(self) -> None:
         """Close every connection; the client cannot be used afterwards."""

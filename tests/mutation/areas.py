@@ -95,13 +95,13 @@ AREAS = {
     "client": Area(
         files=(
             "kvbus/client/api/lease.py",
-            "kvbus/client/machine/caller_order.py",
             "kvbus/client/machine/per_key_order.py",
+            "kvbus/client/machine/turns.py",
         ),
         tests=(
             *_in("unit/client", "test_async_transact test_batching test_eager_calls test_modify test_outcomes"),
             *_in("unit/client", "test_lease_rules test_overlapping_operations test_overload_retries"),
-            *_in("unit/client", "test_per_key_order test_state_machine"),
+            *_in("unit/client", "test_per_key_order test_state_machine test_turns"),
             *_in("sim/client", "test_company test_hot_keys test_lock test_lock_objects test_semaphores"),
         ),
     ),

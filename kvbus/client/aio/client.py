@@ -51,10 +51,11 @@ from kvbus.client.api.options import (
     default_params,
 )
 from kvbus.client.api.own_writes import OwnWrites, running_functions
-from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
+from kvbus.client.api.procedures import Caller, Pause, Procedure
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
+from kvbus.client.api.turn import Turn
 from kvbus.client.api.watch import Watch
 from kvbus.client.collection.view import View
 from kvbus.client.default_options import DefaultOptions
@@ -108,9 +109,7 @@ class AsyncClient(DefaultOptions):
     ) -> None:
         settings = self._client_settings = ClientSettings.from_arguments(locals())
         self._defaults = default_params(keyspace, deadline_ms)
-        self._caller = Caller(
-            BatchOperation, self._defaults, WaitQueues(), monotonic, random, retry_writes=retry_writes
-        )
+        self._caller = Caller(BatchOperation, self._defaults, WaitQueues(), monotonic, random)
         addresses = parse_addresses(addresses)
         self._make_machine = partial(new_machine, addresses, settings, os.urandom, frame_keys=self._frame_keys)
         self._closed = False
@@ -141,7 +140,7 @@ class AsyncClient(DefaultOptions):
         self._sockets = SocketPool(self._machine, self._register, self._unregister, self._client_settings)
         self._transport: Transport = self._sockets
         self._simulation: Simulation | None = None
-        self._call_order = CallOrder(self._machine, monotonic)
+        self._call_order = CallOrder(self._machine.submit)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._readers: asyncio.AbstractEventLoop | ReaderThread
         self._flush_scheduled = False
@@ -153,7 +152,7 @@ class AsyncClient(DefaultOptions):
         self._caller = self._caller._replace(
             clock=clock, random=rng.random, random_bytes=rng.randbytes, lock_turns=LockTurns()
         )
-        self._call_order = CallOrder(self._machine, clock)
+        self._call_order = CallOrder(self._machine.submit)
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process
@@ -312,17 +311,20 @@ class AsyncClient(DefaultOptions):
         await the call.
         """
         loop = TransactLoop(self._caller, id, result_type, exact, fence, options)
-        while True:
-            result, error = None, None
-            try:
-                with loop.attempt.own_writes:
-                    returned = fn(AsyncTransaction(loop.attempt, self._perform))
-                    result = cast("T", await returned if isawaitable(returned) else returned)
-            except Exception as raised:
-                error = raised
-            reject_lazy_result(result)
-            if await self._perform(loop.finish(result, error)):
-                return cast("T | None", loop.result)
+        try:
+            while True:
+                result, error = None, None
+                try:
+                    with loop.attempt.own_writes:
+                        returned = fn(AsyncTransaction(loop.attempt, self._perform))
+                        result = cast("T", await returned if isawaitable(returned) else returned)
+                except Exception as raised:
+                    error = raised
+                reject_lazy_result(result)
+                if await self._perform(loop.finish(result, error)):
+                    return cast("T | None", loop.result)
+        finally:
+            self._end_turn(loop.turn)
 
     @overload
     def get_many(
@@ -617,36 +619,42 @@ class AsyncClient(DefaultOptions):
             for entry in await self._next_page(scan):
                 yield entry
 
-    async def _perform(self, procedure: Procedure[T], result: object = None, *, has_turn: bool = False) -> T:
+    async def _perform(self, procedure: Procedure[T], result: object = None, *, turn: Turn | None = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
         while True:
             try:
                 step = procedure.send(result)
             except StopIteration as end:
                 return cast("T", end.value)
+            if isinstance(step, Turn) and step.kind == "modify":
+                # The caller may have issued further operations on the key without awaiting this call.
+                step.blocks_operations = True
+                try:
+                    return await self._perform(procedure, await self._take_turn(step), turn=step)
+                finally:
+                    self._end_turn(step)
             if isinstance(step, Turn):
-                return await self._perform_in_turn(procedure, step)
-            if isinstance(step, Pause):
+                result = await self._take_turn(step) if step.enter(self._caller) else None
+            elif isinstance(step, Pause):
                 await (asyncio.sleep(step.seconds) if step.wakeup is None else step.wakeup.wait(step.seconds))
                 result = None
             else:
-                result = await self._gather(cast("Sequence[BatchOperation]", step), has_turn=has_turn)
+                result = await self._gather(cast("Sequence[BatchOperation]", step), turn=turn)
 
-    async def _perform_in_turn(self, procedure: Procedure[T], turn: Turn) -> T:
+    async def _take_turn(self, turn: Turn) -> Outcome | None:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        call_order, granted = self._call_order, loop.create_future()
-        try:
-            waited: float | None = 0.0
-            if not call_order.join(turn.key_id, granted):
-                started_at = self._caller.clock()
-                await asyncio.wait([granted], timeout=turn.max_wait_seconds)
-                waited = self._caller.clock() - started_at if granted.done() else None
-            return await self._perform(procedure, waited, has_turn=True)
-        finally:
-            call_order.leave(turn.key_id, granted)
-            self._flush_if_open(loop)
+        settled: asyncio.Future[None] = loop.create_future()
+        turn.on_settled = lambda: None if settled.cancelled() else settled.set_result(None)
+        self._call_order.submit(turn)
+        self._schedule_flush(loop)
+        await settled
+        return turn.outcome
+
+    def _end_turn(self, turn: Turn | None) -> None:
+        if turn is not None and turn.end() and self._loop is not None:
+            self._flush_if_open(self._loop)
 
     def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         loop = asyncio.get_running_loop()
@@ -664,22 +672,19 @@ class AsyncClient(DefaultOptions):
             self._send(loop)
         return future
 
-    async def _gather(self, operations: Sequence[BatchOperation], *, has_turn: bool = False) -> list[Outcome]:
-        """Run the operations, one chunk at a time.
-
-        ``has_turn`` is true if the caller has exclusive use of their key, so they need not queue in ``CallOrder``.
-        """
+    async def _gather(self, operations: Sequence[BatchOperation], *, turn: Turn | None) -> list[Outcome]:
+        """Run the operations, one chunk at a time. ``turn`` is their call's turn, if it blocks other operations."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)
-        caller = asyncio.current_task(loop) or loop
+        caller = turn or asyncio.current_task(loop) or loop
         for operation in operations:
             operation.caller = caller
         OwnWrites.record(self._caller, operations)
         chunks = [operations[start : start + CHUNK] for start in range(0, len(operations), CHUNK)]
         futures = [shared_future(loop, chunk) for chunk in chunks]
         call_order, later = self._call_order, operations[CHUNK:]
-        submit: Callable[[Operation], bool] = self._machine.submit if has_turn else call_order.submit
+        submit: Callable[[Operation], bool] = call_order.submit
         try:
             for chunk, future in zip(chunks, futures, strict=True):
                 for operation in chunk:

@@ -15,7 +15,7 @@ class Operation:
         tries: The number of rejections that counted towards the retry limit.
         due: The earliest time for the next retry. It is set at the first rejection.
         alone: Whether the operation must be sent outside of a batch.
-        caller: The task or the pipeline that has issued the operation. It is None if the caller is blocked until the
+        caller: The task, pipeline or turn that has issued the operation. It is None if the caller is blocked until the
             operation completes, and therefore cannot issue another one meanwhile.
     """
 

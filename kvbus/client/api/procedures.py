@@ -5,8 +5,8 @@ out and sends back their results:
 
 - A list of operations. The client runs them together and sends back their outcomes, in order.
 - A :class:`Pause`. The client sleeps and sends back None.
-- A :class:`Turn`. The client waits until its earlier calls on the key have finished. It sends back the seconds that it
-  waited, or None after a timeout.
+- A :class:`~kvbus.client.api.turn.Turn`. The client waits for it and sends back its outcome. It ends the turn when the
+  call ends.
 
 The return value of the generator is the result of the call.
 """
@@ -35,14 +35,12 @@ from kvbus.client.api.options import (
 from kvbus.client.api.own_writes import OwnWrites
 from kvbus.client.api.requests import PROTOCOL_VERSION, CallerOptions, Items, OperationFactory, Text
 from kvbus.client.api.scan import Scan
-from kvbus.client.failures import Siblings
+from kvbus.client.api.turn import Turn
+from kvbus.client.failures import ClientOverloaded, Siblings
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, revised_entry
 from kvbus.errors import ClientError, Conflict, Unsupported, WrongType
 
 T = TypeVar("T")
-
-_QUEUE_SHARE = 9 / 10
-"""The maximum wait for earlier calls, as a fraction of the deadline. The rest must cover a read and a write."""
 
 
 class Pause(NamedTuple):
@@ -50,16 +48,6 @@ class Pause(NamedTuple):
 
     seconds: float
     wakeup: Wakeup | None = None
-
-
-class Turn(NamedTuple):
-    """A step that waits for exclusive use of ``key_id`` (a keyspace and a key) within this client.
-
-    The procedure keeps its turn until it ends. It may take only one turn, and must then use only that key.
-    """
-
-    key_id: tuple[str, bytes]
-    max_wait_seconds: float
 
 
 Procedure = Generator[Sequence[Operation] | Pause | Turn, Any, T]
@@ -80,7 +68,6 @@ class Caller(NamedTuple):
     random_bytes: Callable[[int], bytes] = os.urandom
     # The real clients of a process share the default, because a worker may open a new client for each job.
     lock_turns: LockTurns = LockTurns()
-    retry_writes: bool = False
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(PICKLING_ADVICE)
@@ -148,20 +135,24 @@ def modify(caller: Caller, key: Text, merge: Merge, options: CallerOptions) -> P
     return (yield from _read_and_write(caller, modification))
 
 
-def _wait_for_turn(call: str, key_id: tuple[str, bytes], deadline_ms: int) -> Procedure[float]:
-    """Wait for the client's earlier calls on the key, and return the seconds that this took."""
-    waited: float | None = yield Turn(key_id, deadline_ms / 1000 * _QUEUE_SHARE)
-    if waited is None:
-        raise Conflict(
+def wait_for_turn(caller: Caller, turn: Turn, call: str, conflict: type[Conflict] = Conflict) -> Procedure[float]:
+    """Wait for the client's earlier calls on the turn's keys. Return the seconds waited, or 0 if there were none."""
+    started_at = caller.clock()
+    outcome = yield turn
+    if isinstance(outcome, ClientOverloaded):
+        raise conflict(
             f"earlier calls of {call} on this key through the same client used up the deadline, and nothing"
             " was written; give it a longer deadline_ms, or change more in one call"
         )
-    return waited
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return caller.clock() - started_at if outcome else 0.0
 
 
 def _read_and_write(caller: Caller, modification: Modification) -> Procedure[PutReply]:
-    modification.begin((yield from _wait_for_turn(modification.call, modification.key_id, modification.deadline_ms)))
     keyspace, key = modification.key_id
+    turn = Turn("modify", keyspace, [key], modification.deadline_ms)
+    modification.begin((yield from wait_for_turn(caller, turn, modification.call)))
     own_writes = OwnWrites(caller, keyspace, [key])
     while modification.reply is None:
         if modification.pause:
@@ -187,7 +178,8 @@ def touch(caller: Caller, key: Text, ttl_ms: int, options: CallerOptions) -> Pro
     operation = requests.touch(caller.factory, caller.defaults, key, ttl_ms, options)
     params = operation.params
     # Take a turn on the key, because this client's modify in an AP keyspace writes back the expiry time that it read.
-    waited = yield from _wait_for_turn("touch", (params.keyspace, to_bytes(key, "key")), params.deadline_ms)
+    turn = Turn("modify", params.keyspace, [to_bytes(key, "key")], params.deadline_ms)
+    waited = yield from wait_for_turn(caller, turn, "touch")
     operation.params = params._replace(deadline_ms=max(1, params.deadline_ms - int(waited * 1000)))
     reply = yield from reply_to(operation)
     if "values" in reply:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import lru_cache
 from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import Any, cast
@@ -11,11 +11,12 @@ from kvbus.client.api import requests
 from kvbus.client.api.lease import Fence, fence_of
 from kvbus.client.api.options import NO_OPTIONS, TRANSACT_OPTIONS, RequestParams, resolve_params, to_bytes
 from kvbus.client.api.own_writes import OwnWrites
-from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to
+from kvbus.client.api.procedures import Caller, Pause, Procedure, hello, reply_to, wait_for_turn
 from kvbus.client.api.requests import CallerOptions, Text, TxnValue
+from kvbus.client.api.turn import Turn
 from kvbus.client.failures import InvalidValue
 from kvbus.client.naming import CLIENT_NAME, RESULT_PREFIX
-from kvbus.client.replies import WITH_TTL, GetReply, TxnConflict, TxnReply
+from kvbus.client.replies import WITH_TTL, GetReply, TxnConflict, TxnReply, revised_get
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.placement.tags import tag_of
 from kvbus.errors import BadRequest, ClientError, Unsupported, WrongType
@@ -25,24 +26,30 @@ _FIRST_PAUSE = 4
 _MAX_DOUBLINGS = 10
 _PAUSE_SHARE = 1 / 8
 """The maximum backoff, as a fraction of the remaining time."""
-_LAST_ATTEMPT = 3
-"""A retry starts only if the remaining time exceeds the last attempt's duration multiplied by this number.
+_LAST_ATTEMPT, _MAX_RESERVE_SHARE = 3, 1 / 4
+"""A retry needs the function's own time, and this multiple of the time that the last attempt's requests took.
 
-A commit that timed out would have an unknown outcome, so it is better to fail before it is sent.
+A commit that timed out would have an unknown outcome, so it is better to fail before it is sent. The requests may have
+waited in a queue or for a failover, so at most this share of the timeout is reserved for them.
 """
-_LONGEST_ATTEMPT_SECONDS = 0.25
 _RESULT_TTL_MS = 3 * 3_600_000
 """A stored result outlives its transaction's id, which the cluster remembers for one to two hours."""
 _codec_of = lru_cache(maxsize=64)(JsonCodec[Any])
 
 
 class Attempt:
-    """The reads and the buffered writes of one run of the caller's function."""
+    """The reads and the buffered writes of one run of the caller's function.
 
-    def __init__(self, caller: Caller, params: RequestParams) -> None:
+    ``inherited`` has the values that the call ahead of this one has committed. They save a read each, and they are
+    almost always current. The commit checks their revisions like those of all other reads.
+    """
+
+    def __init__(self, caller: Caller, params: RequestParams, inherited: Mapping[bytes, GetReply]) -> None:
         self._caller = caller
+        self.inherited = inherited
         self.params = params
         self.started_at = caller.clock()
+        self.read_seconds = 0.0
         self.reads: dict[bytes, GetReply] = {}
         self.writes: dict[bytes, tuple[bytes, int | None] | None] = {}
         # The written keys that keep their expiry time.
@@ -65,7 +72,9 @@ class Attempt:
         if key in self.writes:
             write = self.writes[key]
             return None if write is None else write[0]
-        if key not in self.reads:
+        if key in self.inherited:
+            self.reads.setdefault(key, self.inherited[key])
+        elif key not in self.reads:
             yield from self._get(key, self.params)
         return self.reads[key].value
 
@@ -87,7 +96,9 @@ class Attempt:
         self.writes[key] = None if value is None else (value, ttl_ms)
 
     def _get(self, key: bytes, params: RequestParams) -> Procedure[GetReply]:
+        sent_at = self._caller.clock()
         reply: GetReply = yield from reply_to(self._caller.factory("get", params, key, None, None))
+        self.read_seconds += self._caller.clock() - sent_at
         if reply.rev is None:
             raise Unsupported(f"transact needs a keyspace of mode cp, which {self.params.keyspace} is not")
         self.reads.setdefault(key, reply)
@@ -188,6 +199,7 @@ class TransactLoop:
 
     Attributes:
         result: The result of the call, once it has finished.
+        turn: The call's turn on the keys that it writes. The client ends it when the call ends.
     """
 
     def __init__(
@@ -211,11 +223,13 @@ class TransactLoop:
                 f"the transaction uses the keyspace {params.keyspace}, but its fence is in {self._fence.keyspace}; "
                 "pass the same keyspace to both"
             )
-        self.attempt = Attempt(caller, params)
-        self._deadline = self.attempt.started_at + params.deadline_ms / 1000
+        self.attempt = Attempt(caller, params, {})
+        self._timeout_seconds = params.deadline_ms / 1000
+        self._deadline = self.attempt.started_at + self._timeout_seconds
         self._attempts = 0
         self._placement: str | None = None
         self.result: Any = None
+        self.turn: Turn | None = None
 
     def finish(self, result: object, error: Exception | None) -> Procedure[bool]:
         """Commit the attempt and return True, or prepare the next attempt and return False.
@@ -227,6 +241,8 @@ class TransactLoop:
         """
         attempt = self.attempt
         attempt.has_ended = True
+        seconds = self._caller.clock() - attempt.started_at
+        function_seconds = max(0.0, seconds - attempt.read_seconds)
         expect = {key: cast("int", reply.rev) for key, reply in attempt.reads.items()}
         if self._fence is not None:
             expect[self._fence.key] = self._fence.rev
@@ -236,8 +252,11 @@ class TransactLoop:
         }
         delete = [key for key, write in writes.items() if write is None]
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
-        needs_request = writes or len(expect) > 1 or (expect and (self._idempotency_key is not None or self._fence))
+        has_condition = self._idempotency_key is not None or self._fence or attempt.inherited
+        needs_request = writes or len(expect) > 1 or (expect and has_condition)
         if needs_request and not isinstance(error, ClientError):
+            if not (yield from self._take_turn(writes)):
+                return (yield from self._retry(None, function_seconds, seconds))
             get = [(yield from self._result_key([*expect, *writes][0]))] if self._codec is not None else []
             if self._codec is not None and writes:
                 put[get[0]] = self._codec.encode(get[0], result), _RESULT_TTL_MS
@@ -249,10 +268,7 @@ class TransactLoop:
             if isinstance(outcome, TxnConflict):
                 changed = [key for key, reply in outcome.current.items() if reply.rev != expect.get(key)]
                 attempt.own_writes.check("transact", changed, outcome)
-                yield Pause(self._backoff(outcome))
-                left_ms = max(1, int((self._deadline - self._caller.clock()) * 1000))
-                self.attempt = Attempt(self._caller, RequestParams(attempt.params.keyspace, left_ms, NO_OPTIONS))
-                return False
+                return (yield from self._retry(outcome, function_seconds, self._caller.clock() - attempt.started_at))
             if isinstance(outcome, ClientError):
                 raise outcome from error
             if cast("TxnReply", outcome).replayed:
@@ -263,6 +279,8 @@ class TransactLoop:
                         )
                     self.result = self._codec.decode(get[0], stored)
                 return True
+            if self.turn is not None:
+                self.turn.values = {key: revised_get([write[0]], outcome.rev) for key, write in writes.items() if write}
         if error is not None:
             raise error
         self.result = result
@@ -301,20 +319,43 @@ class TransactLoop:
             self._placement = keyspaces.get(params.keyspace, {}).get("placement", "tags")
         return self._placement
 
-    def _backoff(self, conflict: TxnConflict) -> float:
-        """Return the seconds to wait before the next attempt, or raise the conflict if too little time remains."""
+    def _take_turn(self, written: Collection[bytes]) -> Procedure[bool]:
+        """Wait for the turn on the written keys, and return whether the attempt may still commit.
+
+        It may not if it has read one of them before it waited, because the call ahead of it has written that key since.
+        A call keeps its turn until it ends, and takes no second one, so that two calls never wait for each other.
+        """
+        if not written or (self.turn is not None and not self.turn.has_ended):
+            return True
+        attempt, params = self.attempt, self.attempt.params
+        has_read = not attempt.reads.keys().isdisjoint(written)
+        self.turn = Turn("transact", params.keyspace, written, self._left_ms() if has_read else params.deadline_ms)
+        waited = yield from wait_for_turn(self._caller, self.turn, "transact", TxnConflict)
+        if waited:
+            attempt.params = params._replace(deadline_ms=max(1, params.deadline_ms - int(waited * 1000)))
+        return not (waited and has_read)
+
+    def _retry(self, conflict: TxnConflict | None, function_seconds: float, seconds: float) -> Procedure[bool]:
+        """Prepare the attempt after one that took ``seconds``, or raise ``TxnConflict`` if too little time remains.
+
+        ``conflict`` is None if the call has waited for its turn instead of committing. It then needs no backoff.
+        """
         self._attempts += 1
-        now = self._caller.clock()
-        elapsed = now - self.attempt.started_at
-        if self._caller.retry_writes:
-            # The attempt may have waited for a failover, which says nothing about the duration of the next one.
-            elapsed = min(elapsed, _LONGEST_ATTEMPT_SECONDS)
-        spare = self._deadline - now - elapsed * _LAST_ATTEMPT
+        reserve = min((seconds - function_seconds) * _LAST_ATTEMPT, self._timeout_seconds * _MAX_RESERVE_SHARE)
+        spare = self._deadline - self._caller.clock() - function_seconds - reserve
         if spare <= 0:
             raise TxnConflict(
                 f"other writes conflicted with all {self._attempts} attempts; give transact a longer deadline_ms"
-                f" ({conflict.message})",
-                details=conflict.details,
+                f" ({conflict.message if conflict else 'they came from the same client; nothing was written'})",
+                details=conflict.details if conflict else {},
             )
-        max_pause = elapsed * _FIRST_PAUSE * (1 << min(self._attempts - 1, _MAX_DOUBLINGS))
-        return self._caller.random() * min(max_pause, spare * _PAUSE_SHARE)
+        if conflict is not None:
+            max_pause = seconds * _FIRST_PAUSE * (1 << min(self._attempts - 1, _MAX_DOUBLINGS))
+            yield Pause(self._caller.random() * min(max_pause, spare * _PAUSE_SHARE))
+        inherited = dict(self.turn.values) if self.turn is not None and conflict is None else {}
+        params = RequestParams(self.attempt.params.keyspace, self._left_ms(), NO_OPTIONS)
+        self.attempt = Attempt(self._caller, params, inherited)
+        return False
+
+    def _left_ms(self) -> int:
+        return max(1, int((self._deadline - self._caller.clock()) * 1000))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.batching import Frame
-from kvbus.client.replies import GetReply, Outcome, PutReply, RevisedGet
+from kvbus.client.replies import GetReply, Outcome, PutReply, revised_get
 from kvbus.errors import ClientError, RequestTimeout
 
 _OVERTAKEN = "the put before this get has failed, and a later put on the key may have been applied; get the key again"
@@ -69,6 +69,4 @@ def _reply_of(put: Operation, reply: PutReply) -> GetReply:
     assert type(put.value) is bytes, "only a plain put answers a get"
     if reply.rev is None:
         return GetReply([put.value], reply.ctx, reply.degraded, reply.acks)
-    revised = RevisedGet([put.value], None)
-    revised.revision = reply.rev
-    return revised
+    return revised_get([put.value], reply.rev)

@@ -7,7 +7,7 @@ Invariants:
 - A read whose node is lost or hung is retried on another replica within the deadline. The same applies to any operation
   that a node rejected, without applying it, with ``shutting_down``, ``overloaded`` or ``stale_epoch``.
 - The client sends only ``hello`` requests on a new connection until it has verified the node's identity.
-- Operations on one key take effect in submission order. See :mod:`kvbus.client.machine.per_key_order`.
+- A write keeps its order with the other operations on its key. See :mod:`kvbus.client.machine.per_key_order`.
 - The bytes that a node has not answered are limited. See :mod:`kvbus.client.machine.unanswered_bytes`.
 - The renewal of a lock waits for no other operation, and no limit on their number applies to it.
 
@@ -25,7 +25,7 @@ A *flush* turns the queued operations into frames, and a *sweep* fails the opera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import filterfalse, repeat
 from math import inf
 from typing import ClassVar, NamedTuple
@@ -211,8 +211,7 @@ class ClientMachine:
         self._requeued = 0
         self._delayed: list[Operation] = []
         self._key_orders = KeyOrders()
-        # The keyspaces and keys on which further calls may be waiting outside of the state machine.
-        self.held_keys: Container[tuple[str, bytes | None]] = ()
+        self._ended_turns = self._key_orders.ended_turns
         self._in_flight: dict[int, _Request] = {}
         self._unanswered = UnansweredBytes()
         # The id of the latest increment request, by keyspace and key. A sweep removes the completed ones.
@@ -251,6 +250,7 @@ class ClientMachine:
             or self._delayed
             or self._submitted
             or self._key_orders.renewals
+            or self._key_orders.awaits_turns
             or self.watches.running
             or self._health.awaits_verdict
             or self._unanswered.may_release
@@ -260,7 +260,7 @@ class ClientMachine:
     def sendable(self) -> bool:
         """Whether a flush would send something."""
         has_work = bool(self._waiting) or (
-            bool(self._submitted) and not (self.watches.is_holding or self._health.confirming)
+            bool(self._submitted or self._ended_turns) and not (self.watches.is_holding or self._health.confirming)
         )
         if self._unanswered.may_release or (has_work and self.links.any_up and self._has_room()):
             return True
@@ -284,7 +284,7 @@ class ClientMachine:
         """Batch the submitted and waiting operations, and return the frames to send, in order."""
         if self.watches.is_due:
             self._waiting += self.watches.step(now)
-        if self._submitted or self._delayed:
+        if self._submitted or self._delayed or self._ended_turns:
             self._admit(now)
         sends = self._hellos(now) if self._handshakes.is_due else []
         if now >= self._health.due_at:
@@ -733,7 +733,7 @@ class ClientMachine:
                 operation.settle(closed_in_flight())
 
     def _admit(self, now: float) -> None:
-        """Set the deadlines of new operations, and release the retries whose delay has passed."""
+        """Set the deadlines of new operations, pass on the ended turns, and release the retries that are due."""
         if self._submitted:
             operations, self._submitted = self._submitted, []
             if self.watches.holds(now) or (self._health.confirming and self._health.holds(now)):
@@ -745,6 +745,9 @@ class ClientMachine:
                 self._reject_surplus(operations)
             self._room -= len(operations)
             self._waiting += self._key_orders.begin(operations, now)
+        # The last operation of a cancelled call must be admitted while that call still has its turn.
+        if self._ended_turns and not self._submitted:
+            self._waiting += self._key_orders.end_turns(now)
         if self._delayed:
             self._release_delayed(now)
 

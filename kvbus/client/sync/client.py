@@ -89,12 +89,10 @@ class Client(BlockingOperations):
         target = simulated_target(self._addresses)
         simulation = self._simulation = None if target is None else target.connect_blocking(settings)
         if simulation is not None:
-            super().__init__(
-                defaults, simulation.now, simulation.sleep, simulation.rng.random, retry_writes=retry_writes
-            )
+            super().__init__(defaults, simulation.now, simulation.sleep, simulation.rng.random)
             self._machine = simulation.machine
             return
-        super().__init__(defaults, monotonic, sleep, random, retry_writes=retry_writes)
+        super().__init__(defaults, monotonic, sleep, random)
         self._closed = False
         # A forked child needs its own poller, so the pollers are keyed by process id. If another thread holds a
         # poller's lock during a fork, the child's copy of that lock is never released.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
@@ -27,10 +27,11 @@ from kvbus.client.api.options import (
     WriteOptions,
 )
 from kvbus.client.api.own_writes import OwnWrites, running_functions
-from kvbus.client.api.procedures import Caller, Pause, Procedure, Turn
+from kvbus.client.api.procedures import Caller, Pause, Procedure
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
 from kvbus.client.api.scan import Entries, Scan, ScanPage
 from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy_result
+from kvbus.client.api.turn import Turn
 from kvbus.client.collection.view import View
 from kvbus.client.default_options import DefaultOptions
 from kvbus.client.naming import CLIENT_NAME
@@ -38,7 +39,6 @@ from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
 from kvbus.client.sync.collection import Collection
 from kvbus.client.sync.lock import Lock, Semaphore
-from kvbus.client.sync.modify_locks import ModifyLocks
 from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.errors import ClientError, ConfigError
 
@@ -60,14 +60,10 @@ class BlockingOperations(DefaultOptions, ABC):
         clock: Callable[[], float],
         pause: Callable[[float], object],
         random: Callable[[], float],
-        *,
-        retry_writes: bool = False,
     ) -> None:
         self._defaults = defaults
-        self._caller = Caller(Operation, defaults, WaitQueues(), clock, random, retry_writes=retry_writes)
+        self._caller = Caller(Operation, defaults, WaitQueues(), clock, random)
         self._pause = pause
-        # Keyed by process id, because a forked child does not have its parent's threads.
-        self._modify_locks = {os.getpid(): ModifyLocks()}
 
     @abstractmethod
     def close(self) -> None:
@@ -346,7 +342,8 @@ class BlockingOperations(DefaultOptions, ABC):
         """Run ``fn`` as a transaction on keys that share a hash tag (CP keyspaces only).
 
         The writes of ``fn`` are committed together, and only if no key that it read has changed. Otherwise ``fn`` runs
-        again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written.
+        again, so it should have no other side effects. If ``fn`` raises an exception, nothing is written. This
+        client's transactions that write the same key take turns, and the wait counts towards the deadline.
 
         Args:
             fn: A function that receives a :class:`~kvbus.client.api.transactions.Transaction`.
@@ -374,16 +371,19 @@ class BlockingOperations(DefaultOptions, ABC):
             ClientError: The operation failed for another reason.
         """
         loop = TransactLoop(self._caller, id, result_type, exact, fence, options)
-        while True:
-            result, error = None, None
-            try:
-                with loop.attempt.own_writes:
-                    result = fn(Transaction(loop.attempt, self._perform))
-            except Exception as raised:
-                error = raised
-            reject_lazy_result(result)
-            if self._perform(loop.finish(result, error)):
-                return cast("T | None", loop.result)
+        try:
+            while True:
+                result, error = None, None
+                try:
+                    with loop.attempt.own_writes:
+                        result = fn(Transaction(loop.attempt, self._perform))
+                except Exception as raised:
+                    error = raised
+                reject_lazy_result(result)
+                if self._perform(loop.finish(result, error)):
+                    return cast("T | None", loop.result)
+        finally:
+            self._end_turn(loop.turn)
 
     @overload
     def get_many(
@@ -905,15 +905,28 @@ class BlockingOperations(DefaultOptions, ABC):
                 if isinstance(error.__cause__, StopIteration) and error.args == ("generator raised StopIteration",):
                     raise error.__cause__ from None
                 raise
+            if isinstance(step, Turn) and step.kind == "modify":
+                try:
+                    return self._perform(procedure, self._take_turn(step))
+                finally:
+                    self._end_turn(step)
             if isinstance(step, Turn):
-                process = os.getpid()
-                locks = self._modify_locks.get(process) or self._modify_locks.setdefault(process, ModifyLocks())
-                with locks.hold(step, self._caller.clock) as waited:
-                    return self._perform(procedure, waited)
-            if isinstance(step, Pause):
+                result = self._take_turn(step)
+            elif isinstance(step, Pause):
                 result = self._pause(step.seconds) if step.wakeup is None else step.wakeup.wait(step.seconds)
             else:
                 result = self._many(step)
+
+    def _take_turn(self, turn: Turn) -> Outcome | None:
+        if turn.enter(self._caller):
+            self._run([turn])
+        return turn.outcome
+
+    def _end_turn(self, turn: Turn | None) -> None:
+        if turn is not None and turn.end():
+            # A turn without keys starts at once, and causes the flush. A closed client has no calls left to wake.
+            with suppress(RuntimeError):
+                self._run([Turn("modify", turn.params.keyspace, (), turn.params.deadline_ms)])
 
     def _one(self, operation: Operation) -> Outcome:
         if running_functions.get():

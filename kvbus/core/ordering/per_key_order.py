@@ -55,7 +55,7 @@ class KeyOrder(Generic[Item]):
             return True
         if key in self._queues or not self._admits(key, kind):
             return False
-        self._start(key, kind)
+        self.start_beside(key, kind)
         return True
 
     def wait(self, key: bytes, item: Item, kind: str | None = None) -> None:
@@ -135,8 +135,18 @@ class KeyOrder(Generic[Item]):
         item = queue.popleft()
         if not queue:
             del self._queues[key]
-        self._start(key, self._queued_kinds.pop((key, item), item.kind) if self._queued_kinds else item.kind)
+        self.start_beside(key, self._queued_kinds.pop((key, item), item.kind) if self._queued_kinds else item.kind)
         return item
+
+    def start_beside(self, key: bytes, kind: str) -> None:
+        """Mark an operation as in flight alongside any others on ``key``, ahead of those that wait."""
+        in_flight = self.open.get(key)
+        if in_flight is not None:
+            self._concurrent[key] = self._concurrent.get(key, 0) + 1
+        if in_flight is None or in_flight == CHECK:
+            self.open[key] = kind
+        if kind == CHECK:
+            self._checks[key] = self._checks.get(key, 0) + 1
 
     def requeue(self, key: bytes, item: Item) -> None:
         """Return ``item``, which was in flight alongside other operations, to the front of the queue."""
@@ -162,15 +172,6 @@ class KeyOrder(Generic[Item]):
         if in_flight is None or in_flight == kind == "get":
             return True
         return CHECK in (in_flight, kind) and in_flight in _KEEP_REVISION and kind in _KEEP_REVISION
-
-    def _start(self, key: bytes, kind: str) -> None:
-        in_flight = self.open.get(key)
-        if in_flight is not None:
-            self._concurrent[key] = self._concurrent.get(key, 0) + 1
-        if in_flight is None or in_flight == CHECK:
-            self.open[key] = kind
-        if kind == CHECK:
-            self._checks[key] = self._checks.get(key, 0) + 1
 
 
 def _decrement(counts: dict[bytes, int], key: bytes) -> None:

@@ -9,9 +9,12 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
+from threading import Event
 from typing import NoReturn
 
 from kvbus.client import Client
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.turn import Turn
 from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.simulation import SimulatedUrl, Simulation, resolve_url, simulated_urls
 from kvbus.client.url import SIMULATION
@@ -184,7 +187,7 @@ class SimulatedCluster(Cluster):
         )
 
     def _connect_blocking(self, name: str | None, settings: ClientSettings) -> BlockingShell:
-        blocking = BlockingShell(self._open_shell(name, settings), partial(self.virtual_time.run, inf), self._lock)
+        blocking = _SharedShell(self._open_shell(name, settings), partial(self.virtual_time.run, inf), self._lock)
         self._opened.append(blocking)
         return blocking
 
@@ -314,6 +317,20 @@ class SimulatedCluster(Cluster):
         verdicts = (digests_converged(self.world.digests(name)) for name in keyspaces)
         with self._lock:
             return next((verdict.reason for verdict in verdicts if verdict.ok is False), "")
+
+
+class _SharedShell(BlockingShell):
+    """The transport of a simulated ``Client``, which threads may share."""
+
+    def _wait(self, operations: Sequence[Operation]) -> None:
+        """Wait for a turn in real time first, because virtual time would run out while the turn's holder computes."""
+        if operations and isinstance(turn := operations[0], Turn):
+            settled = Event()
+            turn.on_settled = settled.set
+            self._pass_time(lambda: turn.on_ended is not None or turn.outcome is not None)
+            if turn.outcome is None:
+                settled.wait(turn.params.deadline_ms / 1000)
+        super()._wait(operations)
 
 
 class _ShellTransport:

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
-from kvbus import AsyncClient, PutReply, Unreachable
+from kvbus import AsyncClient, Overloaded, PutReply, Unreachable
 from kvbus.client.api.batch_errors import CHUNK
 
 FILLER = [(b"%d" % number, b"v") for number in range(CHUNK)]
@@ -92,7 +92,7 @@ def test_operation_behind_modify_fails_at_its_deadline_or_when_the_client_closes
         await client.ping()
         node.silent = True
         first, last = client.modify("k", append(b"x")), client.put("k", "last")
-        with pytest.raises(Unreachable):
+        with pytest.raises(Overloaded):
             await client.put("k", "v", deadline_ms=50)
         assert not first.done()
         batch = client.put_many([*FILLER, ("j", "v")], raise_on_error=False)

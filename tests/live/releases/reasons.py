@@ -52,6 +52,7 @@ REASONS = [
         "A listing that needs an order fails without one",
     ),
     Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap"),
+    Break("guarded transactions.*: order$", "kept", "changed", "Only a write orders a client's operations"),
 ]
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1

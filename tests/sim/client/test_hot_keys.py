@@ -114,16 +114,13 @@ def alternate_with_a_lost_reply(world, key, values, is_one_caller):
     return gets
 
 
-@pytest.mark.parametrize(("is_one_caller", "expected"), [(True, [b"a", b"b"]), (False, [b"b", b"b"])])
-def test_a_get_is_sent_after_an_unknown_outcome_and_sees_no_later_put_of_its_caller(
-    world, key, is_one_caller, expected
-):
-    gets = alternate_with_a_lost_reply(world, key, [b"a", b"b"], is_one_caller)
-    assert [get.result().value for get in gets] == expected
+def test_a_get_is_sent_after_an_unknown_outcome_and_may_see_a_later_put_of_another_caller(world, key):
+    gets = alternate_with_a_lost_reply(world, key, [b"a", b"b"], is_one_caller=False)
+    assert [get.result().value for get in gets] == [b"b", b"b"]
 
 
-def test_a_get_in_a_long_series_fails_if_a_later_put_of_its_caller_may_have_been_applied(world, key):
-    *overtaken, last = alternate_with_a_lost_reply(world, key, [b"a", b"b", b"c", b"d", b"e"], is_one_caller=True)
+def test_a_get_fails_if_a_later_put_of_its_caller_may_have_been_applied(world, key):
+    *overtaken, last = alternate_with_a_lost_reply(world, key, [b"a", b"b", b"e"], is_one_caller=True)
     for get in overtaken:
         with pytest.raises(RequestTimeout, match="a later put on the key may have been applied"):
             get.result()
@@ -138,12 +135,15 @@ async def test_a_get_sees_no_later_put_of_its_task(kvbus_cluster, is_batch):
         await client.ping()
         kvbus_cluster.lose_next_reply()
         first = client.put("key", "first")
-        get = client.get_many(["key"], raise_on_error=False) if is_batch else asyncio.gather(client.get("key"))
+        if is_batch:
+            get = client.get_many(["key"], raise_on_error=False)
+        else:
+            get = asyncio.gather(client.get("key"), return_exceptions=True)
         later = client.put_many({"key": "later"}, raise_on_error=False) if is_batch else client.put("key", "later")
         asyncio.get_running_loop().call_later(1, client._transport._shell.reconnect, *client._machine.links.nodes)
         await asyncio.wait([first, later])
         assert isinstance(first.exception(), RequestTimeout)
-        assert (await get)[0].value == b"first"
+        assert isinstance((await get)[0], RequestTimeout)
 
 
 def test_a_get_reports_that_its_put_was_degraded(key):

@@ -12,18 +12,15 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize(("items", "is_ordered"), [(4, True), (60, False)])
-async def test_only_a_short_series_of_fenced_transactions_keeps_its_order(kvbus_cluster, caplog, items, is_ordered):
+@pytest.mark.parametrize("items", [4, 60])
+async def test_fenced_transactions_wait_only_for_those_that_write_the_same_key(kvbus_cluster, items):
     kvbus_cluster.delay("n1 | n2 | n3", ms=10)
     async with kvbus_cluster.async_client() as client:
         fence = {"{a}owner": (await client.put("{a}owner", "me")).rev}
         started_at, keys = kvbus_cluster.now(), [f"{{a}}{number // 2}" for number in range(2 * items)]
         replies = await asyncio.gather(*(client.txn(expect=fence, put={key: "v"}) for key in keys))
         assert kvbus_cluster.now() - started_at < 0.3
-    revisions = [each.rev for each in replies]
-    assert (revisions == sorted(revisions)) is is_ordered
-    # A shared client holds its lock here, so a logging handler that uses the client could block it.
-    assert caplog.messages == []
+    assert all(first.rev < second.rev for first, second in zip(replies[::2], replies[1::2], strict=True))
 
 
 @pytest.mark.parametrize(("options", "puts"), [({}, 3.8), ({"ttl_ms": 60_000}, 3.4)], ids=["plain", "ttl"])

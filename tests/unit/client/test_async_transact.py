@@ -15,7 +15,7 @@ def test_an_async_function_runs_again_after_a_conflict(monkeypatch):
     replies.append({"ok": True, "values": [], "revs": [], "rev": 7})
     sent = []
 
-    async def answer(operations, has_turn):
+    async def answer(operations, turn):
         sent.append(dict(operations[0].params.options))
         return outcomes(operations[0].kind, 1, False, replies.pop(0))
 

@@ -15,6 +15,7 @@ from kvbus.client.api.modify import Merge, Modification
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.failures import Unreachable
+from kvbus.client.machine.timeouts import queue_timeout
 from kvbus.client.replies import ExpiringGet, GetReply, PutReply, RevisedGet, RevisedPut
 from kvbus.errors import ClientError, Conflict, NoQuorum, TooManySiblings, Unsupported
 
@@ -172,9 +173,9 @@ def test_queueing_time_counts_towards_the_deadline() -> None:
 def test_queue_timeout_is_a_definite_conflict_with_advice(call, argument) -> None:
     caller = procedures.Caller(Operation, OWN, None, float, float)
     steps = call(caller, b"k", argument, {"deadline_ms": 1000})
-    assert 0.8 <= next(steps).max_wait_seconds < 1
+    assert 800 <= next(steps).params.deadline_ms < 1000
     with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
-        steps.send(None)
+        steps.send(queue_timeout())
     assert raised.value.definite
 
 

@@ -26,12 +26,23 @@ def operation(kind, **options):
         (operation("cas", rev=1), operation("cas", rev=2), False),
         (operation("update", add=(b"a",)), operation("update", add=(b"b",)), True),
         (operation("update", add=(b"a",)), operation("update", remove=(b"a",)), False),
+        (operation("update", add=(b"a",)), operation("update", remove=(b"b",)), True),
+        (operation("update", add=(b"a",)), operation("update", fields=((b"b", b"1"),)), False),
+        (operation("update", fields=((b"a", b"1"),)), operation("update", fields=((b"b", b"2"),)), True),
+        (operation("update", fields=((b"a", b"1"),)), operation("update", fields=((b"a", None),)), False),
         (operation("update", ttl_ms=1, add=(b"a",)), operation("update", ttl_ms=2, add=(b"a",)), False),
         (operation("update", fields=((b"a", b"1"),)), operation("update", fields=((b"a", b"2"),)), False),
     ],
 )
 def test_operations_are_interchangeable_only_if_both_orders_have_the_same_effect(first, second, overlap):
-    assert _are_interchangeable(first, second) is overlap
+    assert _are_interchangeable(first, second, {}) is overlap
+
+
+def test_change_of_a_field_waits_for_every_earlier_change_of_that_field():
+    changes = [(b"a", b"0"), (b"b", b"1"), (b"c", b"2"), (b"b", b"3"), (b"c", b"4")]
+    order, updates = KeyOrders(), [operation("update", fields=(each,)) for each in changes]
+    assert order.begin(updates, 0.0) == updates[:1]
+    assert [order.ended([each]) for each in updates[:3]] == [updates[1:3], [], updates[3:]]
 
 
 def starts_in(order, kinds, newest_ends_first):
@@ -68,9 +79,7 @@ def call(kind, caller=None, *, key=b"key", deadline_ms=5000, alone=False, **opti
     [
         ([call("get"), call("put"), call("get"), call("get"), call("put")], True, 5),
         ([call("put"), call("get"), call("put")], False, 1),
-        ([call("get", "task"), call("put", "other task"), call("put", "task")], True, 2),
-        ([call("get", "task"), *(call("put", "task") for _ in range(7))], True, 1),
-        ([call("get", "task"), *(call("put", "task") for _ in range(8))], True, 9),
+        ([call("get", "task"), call("put", "other task"), call("put", "task")], True, 3),
         ([call("get", r=3), call("put")], True, 0),
         ([call("get", deadline_ms=1000)], True, 0),
         ([call("get", deadline_ms=60_000)], True, 0),
@@ -121,44 +130,28 @@ def test_operation_that_has_failed_in_the_queue_is_never_sent(is_transaction, is
     assert [order.ended([each]) for each in (first, second)] == [[], []]
 
 
-def fenced(caller, written, fences=(b"key",), **options):
-    return call("txn", caller, key=written, expect=tuple((key, 1) for key in fences), put=((written, b""),), **options)
+def fenced(written, fences=(b"key",), **options):
+    return call("txn", key=written, expect=tuple((key, 1) for key in fences), put=((written, b""),), **options)
 
 
-def test_waiting_transaction_holds_only_the_later_ones_of_its_caller_and_only_until_it_is_sent():
-    order = KeyOrders()
-    draft, final, done, last = (fenced("task", key) for key in (b"data", b"data", b"done", b"last"))
-    others = [fenced("other task", b"a"), fenced(None, b"b"), fenced("task", b"c", [b"other"]), call("get", "reader")]
-    assert order.begin([draft, final, done, last, *others], 0.0) == [draft, *others]
-    assert order.waiting() == 3
-    assert order.ended([draft]) == [final, done, last]
-
-
-def test_get_waits_for_the_earlier_transactions_of_its_caller_and_holds_no_later_one():
-    order, first, second, later = KeyOrders(), *(fenced("task", key) for key in (b"a", b"b", b"c"))
-    get = call("get", "task")
-    assert order.begin([first, second, get, later], 0.0) == [first, second, later]
-    assert [order.ended([each]) for each in (second, first, later)] == [[], [get], []]
-
-
-def test_held_operation_fails_at_its_own_deadline_and_frees_its_keys():
-    order, draft, final, put = KeyOrders(), fenced("task", b"data"), fenced("task", b"data"), call("put")
-    hasty = [fenced("task", b"done", deadline_ms=100), call("get", "task", deadline_ms=100)]
-    done = fenced("task", b"done")
-    assert order.begin([draft, final, *hasty, done, put], 0.0) == [draft]
-    assert order.overdue(0.2) == hasty
-    assert [order.ended([each]) for each in (hasty[0], draft, final, done)] == [[], [final, done], [], [put]]
+def test_waiting_transaction_delays_no_call_that_shares_only_its_fence():
+    order, get = KeyOrders(), call("get")
+    draft, final, done = (fenced(key) for key in (b"data", b"data", b"done"))
+    assert order.begin([draft, final, done, get], 0.0) == [draft, done, get]
+    assert order.ended([draft]) == [final]
 
 
 def random_call(rng):
-    caller, deadline_ms = rng.choice("ab"), rng.choice([2000, 6000, 10**6, 10**6])
-    written, *others = rng.sample([b"w", b"x", b"y", b"z", b"fence"], rng.randint(1, 3))
-    if not others:
-        return call(rng.choice(["get", "get", "put"]), caller, key=written, deadline_ms=deadline_ms), {written}
-    return fenced(caller, written, others, deadline_ms=deadline_ms), {written, *others}
+    """Return an operation, with the keys that it writes and the keys that it uses."""
+    deadline_ms = rng.choice([2000, 6000, 10**6, 10**6])
+    key, *others = rng.sample([b"w", b"x", b"y", b"z", b"fence"], rng.randint(1, 3))
+    if others:
+        return fenced(key, others, deadline_ms=deadline_ms), ({key}, {key, *others})
+    kind = rng.choice(["get", "get", "put"])
+    return call(kind, key=key, deadline_ms=deadline_ms), ({key} if kind == "put" else set(), {key})
 
 
-def test_random_calls_all_end_and_none_overtakes_a_transaction_of_its_caller():
+def test_random_calls_all_end_and_keep_their_order_if_one_writes_a_key_that_the_other_uses():
     for seed in range(300):
         rng, order = Random(seed), KeyOrders()
         keys = dict(random_call(rng) for _ in range(12))
@@ -174,10 +167,10 @@ def test_random_calls_all_end_and_none_overtakes_a_transaction_of_its_caller():
                 ready += order.ended(ended[-1:])
             for each in ready:
                 for earlier in calls[: calls.index(each)]:
-                    if (earlier.kind, earlier.caller) == ("txn", each.caller) and keys[earlier] & keys[each]:
-                        assert earlier in ended or (each.kind == "txn" and earlier in sent), seed
+                    (written, used), (earlier_written, earlier_used) = keys[each], keys[earlier]
+                    if written & earlier_used or used & earlier_written:
+                        assert earlier in ended, seed
                 assert each not in (*sent, *ended), seed
                 sent.append(each)
         assert sorted(ended, key=calls.index) == calls, seed
-        assert not any(vars(order._callers).values()), seed
         assert not order._orders["default"].open, seed

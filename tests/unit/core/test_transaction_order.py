@@ -1,15 +1,13 @@
 """A transaction waits as a unit for earlier operations on all its keys, in the node and in the clients."""
 
-import asyncio
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
-from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.api import requests
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
+from kvbus.client.api.turn import Turn
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.core.authorization import Grant
 from kvbus.core.tick import Effects
@@ -153,29 +151,19 @@ def test_a_client_releases_the_keys_of_a_transaction_that_waited_too_long():
     assert orders.ended([behind]) == [last]
 
 
-@pytest.mark.parametrize("ending", ["turn ends", "timeout", "close"])
-def test_a_transaction_behind_a_modify_holds_later_calls_on_its_other_keys(ending):
-    async def run():
-        sent, loop = [], asyncio.get_running_loop()
-        order, turn, later_turn = (
-            CallOrder(SimpleNamespace(submit=sent.append, links=SimpleNamespace(any_up=True)), loop.time),
-            loop.create_future(),
-            loop.create_future(),
-        )
-        held, behind = txn("b", "a", deadline_ms=1 if ending == "timeout" else 5000), get("b")
-        assert order.join(("default", b"a"), turn)
-        order.submit(held)
-        order.submit(behind)
-        assert not order.join(("default", b"b"), later_turn)
-        assert sent == []
-        if ending == "turn ends":
-            order.leave(("default", b"a"), turn)
-        elif ending == "close":
-            order.close()
-        await later_turn
-        assert sent == {"turn ends": [held, behind], "timeout": [behind], "close": []}[ending]
-
-    asyncio.run(run())
+@pytest.mark.parametrize("has_timed_out", [False, True])
+def test_a_transaction_behind_a_modify_holds_later_calls_on_its_other_keys(has_timed_out):
+    orders, held, behind = KeyOrders(), txn("b", "a", deadline_ms=100), get("b")
+    turn, later_turn = (Turn("modify", "default", [key], 5000) for key in (b"a", b"b"))
+    turn.blocks_operations = later_turn.blocks_operations = True
+    assert orders.begin([turn, held, behind, later_turn], 0.0) == []
+    if has_timed_out:
+        assert orders.overdue(1.0) == [held]
+    else:
+        turn.end()
+        assert orders.end_turns(0.0) == [held]
+    assert (orders.ended([held]), later_turn.outcome) == ([behind], None)
+    assert (orders.ended([behind]), later_turn.outcome) == ([], True)
 
 
 def test_the_role_read_permits_only_transactions_without_writes():

@@ -1,0 +1,85 @@
+"""The transactions of one client take turns on the keys that they write."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvbus import TxnConflict
+
+pytestmark = pytest.mark.kvbus(mode="sim", keyspaces={"default": {"mode": "cp", "placement": "tags"}})
+
+
+async def count(t):
+    t.put("{a}count", str(number := int(await t.get("{a}count") or 0) + 1))
+    return number
+
+
+def test_threads_that_share_a_client_do_not_defeat_each_other(kvbus_cluster):
+    """A call runs its function again after its wait for the turn, and after at most one stale commit."""
+    client = kvbus_cluster.client()
+
+    def call(_):
+        runs = []
+        client.transact(lambda t: runs.append(t.put("{a}count", str(int(t.get("{a}count") or 0) + 1))))
+        client.modify("{a}other", lambda values: str(sum(map(int, values)) + 1))
+        return len(runs)
+
+    with ThreadPoolExecutor(16) as threads:
+        assert max(threads.map(call, range(64))) <= 3
+    assert [each.value for each in client.get_many(["{a}count", "{a}other"])] == [b"64", b"64"]
+
+
+@pytest.mark.asyncio
+async def test_a_crowd_beyond_the_deadline_commits_at_full_rate_and_fails_definitely(kvbus_cluster):
+    kvbus_cluster.delay("n1 | n2 | n3", ms=10)
+    async with kvbus_cluster.async_client(deadline_ms=1000) as client:
+        await client.get("{a}count")
+        results = await asyncio.gather(*(client.transact(count) for _ in range(100)), return_exceptions=True)
+        numbers = [each for each in results if not isinstance(each, TxnConflict)]
+        assert numbers == [*range(1, int((await client.get("{a}count")).value) + 1)]
+        assert 20 < len(numbers) < 100
+
+
+@pytest.mark.asyncio
+async def test_a_slow_function_loses_its_turn_to_a_quick_one_and_still_commits(kvbus_cluster):
+    runs = []
+
+    async def slow(t):
+        runs.append(number := await count(t))
+        await asyncio.sleep(8 if len(runs) == 2 else 0)
+        return number
+
+    async with kvbus_cluster.async_client() as client:
+        calls = client.transact(count), client.transact(slow, deadline_ms=60_000), client.transact(count)
+        assert await asyncio.gather(*calls) == [1, 3, 2]
+
+
+@pytest.mark.asyncio
+async def test_a_transaction_inside_a_turn_does_not_wait_for_that_turn(kvbus_cluster):
+    async def outer(t):
+        t.put("{a}mark", "outer")
+        if await count(t) == 2:
+            await client.transact(lambda inner: inner.put("{a}mark", "inner"))
+
+    async with kvbus_cluster.async_client() as client:
+        started_at = kvbus_cluster.now()
+        await asyncio.gather(client.transact(count), client.transact(outer))
+        assert ((await client.get("{a}count")).value, kvbus_cluster.now() - started_at < 1) == (b"2", True)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("writes", [False, True])
+async def test_a_value_that_came_with_the_turn_is_checked(kvbus_cluster, writes):
+    runs = []
+
+    async def overtaken(t):
+        runs.append(t)
+        if len(runs) == 2:
+            await other.put("{a}count", "10")
+        if writes or len(runs) == 1:
+            return await count(t) - 1
+        return int(await t.get("{a}count"))
+
+    async with kvbus_cluster.async_client() as client, kvbus_cluster.async_client() as other:
+        assert await asyncio.gather(client.transact(count), client.transact(overtaken)) == [1, 10]
