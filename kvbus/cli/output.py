@@ -34,6 +34,7 @@ DEGRADED_WRITE = "degraded: too few of the key's owners responded to meet the ke
 _PIPED_WIDTH = 120
 _GAP = 3
 _MIN_WIDTH = 8
+_TRUNCATED = "cells that end in … are truncated; use -o json to see them in full"
 _PROGRESS_AFTER_SECONDS = 1.0
 _PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
@@ -270,7 +271,27 @@ def table(
         drawn.add_row(*row)
     screen.print(drawn)
     if any(natural[number] > widths[number] for number, heading in enumerate(headings) if heading in cut):
-        print_stderr("cells that end in … are truncated; use -o json to see them in full")
+        print_stderr(_TRUNCATED)
+
+
+def long_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print printable text as :func:`table` does if all columns are ``cut``, in a small fraction of the time."""
+    from rich.cells import cell_len, set_cell_size
+    from rich.text import Text
+
+    screen, gaps = console(), _GAP * (len(headings) - 1)
+    natural = [max(map(cell_len, column)) for column in zip(headings, *rows, strict=True)]
+    widths = _fitted(natural, [min(width, _MIN_WIDTH) for width in natural], screen.width - gaps)
+
+    def fit(cell: str, width: int) -> str:
+        padding = width - cell_len(cell)
+        return cell + " " * padding if padding >= 0 else set_cell_size(cell, width - 1) + "…"
+
+    heading, *lines = [(" " * _GAP).join(map(fit, row, widths)) for row in (headings, *rows)]
+    screen.print(Text(heading, "bold"), soft_wrap=True)
+    typer.echo("\n".join([("-" if screen.options.ascii_only else "─") * (sum(widths) + gaps), *lines]))
+    if widths != natural:
+        print_stderr(_TRUNCATED)
 
 
 def fits_screen(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:

@@ -30,12 +30,12 @@ from kvbus.cli.output import (
     Output,
     fail_if_degraded,
     fits_screen,
+    long_table,
     no_match_message,
     print_json,
     print_rows,
     print_stderr,
     report_errors,
-    table,
 )
 from kvbus.cli.whole_values import print_blocks, value_lines
 from kvbus.client.collection.keys import is_internal
@@ -129,7 +129,7 @@ def _print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:
     if sys.stdout.isatty() and not fits_screen(headings, rows):
         print_blocks((label, lines) for label, entry in labelled for lines in _lines(entry))
     else:
-        table(headings, rows, cut=headings)
+        long_table(headings, rows)
 
 
 def _lines(entry: ScanEntry) -> list[list[str]]:
