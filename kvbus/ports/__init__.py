@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from kvbus.ports.directory import DirectoryState
     from kvbus.ports.disk import AppendFile, Disk, Folder, FolderDisk, ReadFile
     from kvbus.ports.engine import (
+        ChunkingEngine,
         Engine,
         EngineSettings,
         IndexingEngine,
@@ -63,6 +64,7 @@ __all__ = [
     "Call",
     "Capabilities",
     "ChangeLog",
+    "ChunkingEngine",
     "ColumnError",
     "CommitWaiters",
     "Damage",
@@ -152,6 +154,7 @@ _NAMES_BY_MODULE = {
         "Engine",
         "EngineSettings",
         "IndexingEngine",
+        "ChunkingEngine",
         "IteratingEngine",
         "MeasuringEngine",
         "QuotaEngine",

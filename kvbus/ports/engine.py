@@ -362,6 +362,24 @@ class IteratingEngine(Protocol):
         ...
 
 
+class ChunkingEngine(Protocol):
+    """An optional extension of :class:`Engine` that speeds up the scans of clients."""
+
+    def iterate_chunks(
+        self, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the entries of :meth:`IteratingEngine.iterate`, in the same order, as lists of keys and of records.
+
+        A chunk is not empty, and it should hold only the entries that the engine has to read together.
+
+        Args:
+            start: The inclusive lower bound.
+            end: The exclusive upper bound, which is greater than ``start``.
+            reverse: Whether the keys descend, both within a chunk and from one chunk to the next.
+        """
+        ...
+
+
 class MeasuringEngine(Protocol):
     """An optional extension of :class:`Engine`. Without it, the node does not report the sizes of its keyspaces."""
 

@@ -13,7 +13,7 @@ from typing import cast
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine, IndexingEngine, RecordTimes, Search
-from kvbus.store.engine_ranges import iterate
+from kvbus.store.engine_ranges import Chunk, iterate, iterate_chunks
 
 TICK_COST = 8
 """The limit on the client operations in a tick. It is scaled down, so that a tick stays far below the timeouts."""
@@ -82,6 +82,12 @@ class MeteredEngine:
     def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> _Pairs:
         """Charge each record that the caller consumes."""
         return self._charge_pairs(iterate(self._engine, start, end, reverse=reverse))
+
+    def iterate_chunks(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
+        """Charge each record of the chunks that the caller consumes."""
+        for chunk in iterate_chunks(self._engine, start, end, reverse=reverse):
+            self._seconds += len(chunk[0]) * _SCAN_SECONDS
+            yield chunk
 
     def iterate_unindexed(self, start: bytes, end: bytes) -> _Pairs:
         """Charge each record that the caller consumes."""

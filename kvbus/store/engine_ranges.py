@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
+from itertools import accumulate
+from operator import add
 from typing import cast
 
-from kvbus.ports.engine import Engine, IteratingEngine, Pairs
+from kvbus.ports.engine import ChunkingEngine, Engine, IteratingEngine, Pairs
 
 SLICE_BYTES = 1 << 20
 """The size at which background work ends a batch of records, even if the batch has room for more keys."""
+_FIRST_CHUNK_KEYS, _MAX_CHUNK_KEYS, _CHUNK_BYTES = 16, 128, 1 << 16
+
+Chunk = tuple[list[bytes], list[bytes]]
+"""Consecutive keys and their records."""
 
 
 def iterate(engine: Engine, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -21,6 +28,30 @@ def iterate(engine: Engine, start: bytes, end: bytes, *, reverse: bool = False) 
     if hasattr(engine, "iterate"):
         return cast("IteratingEngine", engine).iterate(start, end, reverse=reverse)
     return reversed([*engine.scan(start, end)]) if reverse else engine.scan(start, end)
+
+
+def iterate_chunks(engine: Engine, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
+    """Yield the entries of :func:`iterate`, in the same order, in non-empty chunks."""
+    if start < end and hasattr(engine, "iterate_chunks"):
+        return cast("ChunkingEngine", engine).iterate_chunks(start, end, reverse=reverse)
+    return _in_chunks(iterate(engine, start, end, reverse=reverse))
+
+
+def _in_chunks(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[Chunk]:
+    count = _FIRST_CHUNK_KEYS
+    while taken := take_slice(pairs, count, _CHUNK_BYTES)[0]:
+        yield unzip(taken)
+        count = min(2 * count, _MAX_CHUNK_KEYS)
+
+
+def fit_bytes(keys: list[bytes], records: list[bytes], room_bytes: int) -> tuple[int, int]:
+    """Return the number and the size of the first entries, up to the one with which they reach ``room_bytes``."""
+    size_bytes = sum(map(len, keys)) + sum(map(len, records))
+    if size_bytes < room_bytes:
+        return len(keys), size_bytes
+    totals = [*accumulate(map(add, map(len, keys), map(len, records)))]
+    last = bisect_left(totals, room_bytes)
+    return last + 1, totals[last]
 
 
 def take_slice(pairs: Iterator[tuple[bytes, bytes]], count: int, max_bytes: int = SLICE_BYTES) -> tuple[Pairs, bool]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from itertools import chain
-from typing import Any
+from typing import Any, cast
 
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.operations import DIRECT_GET, KEY_KINDS, WATCH, WRITES
@@ -54,6 +54,9 @@ def encode_reply(call: Call, reply_bytes: int) -> bytes:
     reply = _reply_map(call, reply_bytes)
     if call.packed and call.kind == "get":
         return with_lists_of_one(reply, "values", call.values)
+    if call.op == "scan" and "values" in reply:
+        values = cast("list[list[bytes]]", reply.pop("values"))
+        return with_lists_of_one(reply, "values", values)
     return dumps(reply)
 
 

@@ -19,9 +19,10 @@ from kvbus_storage.log.recovery import LogTail, read_base, recover_log
 from kvbus_storage.log.rewrite import rewrite_log
 from kvbus_storage.logged_engine import LoggedEngine
 from kvbus_storage.lsm.levels import Levels
-from kvbus_storage.lsm.snapshot import iterate_all
+from kvbus_storage.lsm.snapshot import all_chunks, iterate_all
 from kvbus_storage.memory_snapshot import MemorySnapshot
 from kvbus_storage.memtable import Memtable, Undo
+from kvbus_storage.merge import Chunk
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.raft_log import RecoveredRaft, SegmentRaftLog, do_nothing
 
@@ -165,6 +166,12 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         if not self._log.running:
             self._log.raise_not_running()
         return iterate_all([self._memtable], Levels(), start, end, reverse=reverse)
+
+    def iterate_chunks(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
+        """Yield the entries of :meth:`iterate` as lists of keys and of their records."""
+        if not self._log.running:
+            self._log.raise_not_running()
+        return all_chunks([self._memtable], Levels(), start, end, reverse=reverse)
 
     def snapshot(self) -> MemorySnapshot:
         """Return a point-in-time snapshot. Until it is closed, it keeps the old record of each key that changes."""

@@ -80,7 +80,7 @@ class _Run:
                 else:
                     yield page[low : min(high, low + count)]
                     low += count
-                count = min(2 * count, _PAGE_KEYS)
+                count = min(8 * count, _PAGE_KEYS)
 
 
 class SortedKeys:

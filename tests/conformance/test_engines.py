@@ -120,7 +120,17 @@ class NeverAtRest:
 
     def __getattr__(self, name: str) -> object:
         engine = self._engine
-        if name in ("get", "multi_get", "scan", "iterate", "snapshot", "apply", "purge", "drop_range"):
+        if name in (
+            "get",
+            "multi_get",
+            "scan",
+            "iterate",
+            "iterate_chunks",
+            "snapshot",
+            "apply",
+            "purge",
+            "drop_range",
+        ):
             with suppress(ShuttingDown):
                 if engine.applied_lsn == engine.durable_lsn:
                     self._suite.move_to_disk(engine)

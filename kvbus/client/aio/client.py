@@ -614,10 +614,9 @@ class AsyncClient(DefaultOptions):
             return entries
         return await self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
 
-    async def _pages(self, scan: Scan) -> AsyncGenerator[ScanEntry, None]:
+    async def _pages(self, scan: Scan) -> AsyncGenerator[list[ScanEntry], None]:
         while not scan.finished:
-            for entry in await self._next_page(scan):
-                yield entry
+            yield await self._next_page(scan)
 
     async def _perform(self, procedure: Procedure[T], result: object = None, *, turn: Turn | None = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""

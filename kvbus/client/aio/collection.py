@@ -26,7 +26,7 @@ from kvbus.client.collection.view import (
     TransactionWrites,
     View,
 )
-from kvbus.client.replies import DeletedCount, KeyCount, PutReply, ScanEntry
+from kvbus.client.replies import DeletedCount, KeyCount, PutReply
 from kvbus.errors import Unsupported
 
 if TYPE_CHECKING:
@@ -125,7 +125,7 @@ class AsyncCollection(Generic[T]):
         """See :meth:`Collection.items`. Use ``async for``."""
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(with_values=True, **listing.scan_arguments(self._view.options("items", options)))
-        return AsyncResults(entries, listing, listing.item)
+        return AsyncResults(entries, listing, with_values=True)
 
     def __aiter__(self) -> AsyncIterator[Item[T]]:
         return self.items()
@@ -144,7 +144,7 @@ class AsyncCollection(Generic[T]):
         """See :meth:`Collection.keys`. Use ``async for``."""
         listing = Listing(self._view, parts, start, end, reverse=reverse, limit=limit, on_invalid=on_invalid)
         entries = self._client.scan(**listing.scan_arguments(self._view.options("keys", options)))
-        return AsyncResults(entries, listing, listing.key)
+        return AsyncResults(entries, listing, with_values=False)
 
     async def count(
         self,
@@ -213,8 +213,9 @@ class AsyncCollection(Generic[T]):
 class AsyncResults(AsyncIterator[R]):
     """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
 
-    def __init__(self, entries: AsyncEntries, listing: Listing[Any], convert: Callable[[ScanEntry], R | None]) -> None:
-        self._entries, self._listing, self._convert = entries, listing, convert
+    def __init__(self, entries: AsyncEntries, listing: Listing[Any], *, with_values: bool) -> None:
+        self._entries, self._listing, self._with_values = entries, listing, with_values
+        self._take: Callable[[bool], R | None] = listing.take
 
     @property
     def degraded(self) -> bool:
@@ -222,13 +223,15 @@ class AsyncResults(AsyncIterator[R]):
         return self._entries.degraded
 
     async def __anext__(self) -> R:
-        while not self._listing.is_complete:
-            if (result := self._convert(await anext(self._entries))) is not None:
-                return result
-        raise StopAsyncIteration
+        while (result := self._take(self._with_values)) is None:
+            if self._listing.is_complete:
+                raise StopAsyncIteration
+            self._listing.add(await anext(self._entries.pages))
+        return result
 
     async def aclose(self) -> None:
         await self._entries.aclose()
+        self._listing.add([])
 
 
 class AsyncCollectionInTransaction(TransactionWrites[T]):

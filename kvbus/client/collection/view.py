@@ -13,7 +13,7 @@ from kvbus.client.api.watch import Change
 from kvbus.client.collection.keys import Key, KeyFormat, Part, is_internal
 from kvbus.client.collection.options import ACCEPTED_OPTIONS
 from kvbus.client.failures import InvalidValue, Siblings
-from kvbus.client.replies import GetReply, ScanEntry
+from kvbus.client.replies import GetReply
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.client.values.unknown_fields import StoredObject
 from kvbus.errors import BadRequest, Unsupported
@@ -152,11 +152,6 @@ class View(Generic[T]):
             error.add_note(f"The key is {key!r}. Give the collection a merge function, or put a new value.")
             raise error
         return self._merge([self.codec.decode(key, value, objects) for value in values])
-
-    def item(self, entry: ScanEntry) -> Item[T]:
-        key = self.keys.decode(entry.key)
-        # A set or a map has no values, and is reported like a value that is not JSON.
-        return Item(key, cast("T", self.decode(key, entry.values or [b""])))
 
     def entry(self, key: Key, reply: GetReply) -> Entry[T] | None:
         if not reply.values:

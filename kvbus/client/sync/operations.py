@@ -882,9 +882,9 @@ class BlockingOperations(DefaultOptions, ABC):
             return entries
         return self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
 
-    def _pages(self, scan: Scan) -> Generator[ScanEntry]:
+    def _pages(self, scan: Scan) -> Generator[list[ScanEntry]]:
         while not scan.finished:
-            yield from self._next_page(scan)
+            yield self._next_page(scan)
 
     def _require_real_cluster(self, feature: str) -> None:
         """Refuse a lock, which needs a thread to renew it, or a watch, which would block the test."""

@@ -133,3 +133,31 @@ def test_waiting_scans_go_to_the_next_leader_after_a_failed_append():
 
     # Each scan that was still waiting gets a redirect before its page.
     assert sum(forward_scans(1000, fail_append)) > 5
+
+
+def ordered_group():
+    """Return a cluster whose scans are ordered, its leader and a follower."""
+    world = Bench(3, plugin=mode_plugin("cp"), partitions=1, placement="one")
+    world.time.run(5)
+    assert world.ask(0, "put", key=b"k", value=b"old")["ok"]
+    world.time.run(1)
+    leader = world.nodes[0].raft_mode.leaders()[0]
+    return world, leader, (leader + 1) % 3
+
+
+def test_follower_serves_an_ordered_scan_with_the_latest_write():
+    world, leader, follower = ordered_group()
+    counts = count_frames(world)
+    assert world.ask(follower, "scan", reverse=True, with_values=True)["values"] == [[b"old"]]
+    assert (counts[frames.READ_INDEX], counts[frames.FORWARD]) == (1, 0)
+    world.network.silence(leader, follower)
+    assert world.ask(leader, "put", key=b"k", value=b"new")["ok"]
+    world.network.cut.clear()
+    assert world.ask(follower, "scan", reverse=True, with_values=True)["values"] == [[b"new"]]
+
+
+@pytest.mark.parametrize("role", [1, 2], ids=["leader", "follower"])
+def test_isolated_replica_serves_no_ordered_scan(role):
+    world, isolated = (group := ordered_group())[0], group[role]
+    world.network.silence(isolated, *({0, 1, 2} - {isolated}))
+    assert not world.ask(isolated, "scan", reverse=True)["ok"]

@@ -9,7 +9,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.ap.replica.ranges import ANSWER_WORK, ScanResult, collect, work_of
+from kvbus_modes.ap.replica.ranges import ANSWER_WORK, ScanResult, collect, fit_work
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.context import join_all
 from kvbus_modes.ap.versions.record import Sibling, encode_record
@@ -37,6 +37,10 @@ def conflict(count: int, entries: int = 0) -> bytes:
     """Return a record of ``count`` deleted siblings, each with a context of ``entries`` single dots."""
     context = join_all((), [((1, epoch), 2) for epoch in range(entries)])
     return encode_record([Sibling(((2, 5), n + 1), context, 5, None, None) for n in range(count)])
+
+
+def work_of(record: bytes) -> int:
+    return fit_work([record], EVERYTHING)[1]
 
 
 def test_scan_exhausts_a_range_across_partitions() -> None:

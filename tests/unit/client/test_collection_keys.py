@@ -62,6 +62,20 @@ def test_other_keys_are_refused(key):
         PLAIN.encode(key)
 
 
+@given(FORMATS, st.lists(TUPLES | TEXTS, max_size=6), st.data())
+def test_a_page_decodes_exactly_the_keys_that_encode_to_the_same_bytes(keys, own, data):
+    own += [(*key, 1) for key in own if isinstance(key, tuple)] * 2
+    page, start = [*map(keys.encode, own)], len(keys.prefix_of(()))
+    assert keys.decode_all(page) == own
+    for at, stored in enumerate(page):
+        cut = data.draw(st.integers(start, len(stored)))
+        added = data.draw(st.sampled_from([b"", *(bytes([each]) for each in b"#%|{}dDu0_ +-A\xff")]))
+        page[at] = stored[:cut] + added + stored[cut + data.draw(st.integers(0, 1)) :]
+    for stored, key in zip(page, keys.decode_all(page), strict=True):
+        assert key is None or keys.encode(key) == stored
+        assert [key] == keys.decode_all([stored])
+
+
 @pytest.mark.parametrize("stored", [b"a b", b"a#b", b"%d7#", b"%ux#", b"\xff", b"{a}#", b""])
 def test_a_key_of_another_program_is_named(stored):
     with pytest.raises(InvalidValue) as error:

@@ -14,8 +14,8 @@ def test_scan_exposes_the_requested_receipt() -> None:
     scan = Scan(RequestParams("default", 5000, NO_OPTIONS), "p", False, None, {"receipt": True})
     assert dict(scan.next_page(Operation).params.options)["receipt"] is True
 
-    def pages() -> Generator[ScanEntry]:
-        yield from scan.on_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}})
+    def pages() -> Generator[list[ScanEntry]]:
+        yield scan.on_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}})
 
     found = Entries(scan, pages())
     assert found.receipt is None

@@ -15,6 +15,7 @@ def test_every_event_is_noticed(name):
     assert (bool(tick), tick.has_events(), tick.events) == (False, False, {})
     setattr(tick, name, [1])
     assert (bool(tick), tick.has_events(), tick.events) == (True, True, {name: [1]})
+    assert tick.has_control_events() == (name != "scans")
 
 
 def test_ticks_share_no_list():

@@ -11,7 +11,7 @@ pytest.importorskip("rocksdict")
 
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk
-from kvbus.store.engine_ranges import iterate
+from kvbus.store.engine_ranges import iterate, iterate_chunks
 from kvbus_storage import open_engine, open_lsm
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.opening import open_rocks
@@ -51,6 +51,10 @@ def test_ranges_match_a_sorted_model(name, tmp_path):
             assert list(iterate(reader, low, high)) == expected
             assert list(iterate(reader, low, high, reverse=True)) == expected[::-1]
             assert list(iterate(reader, high, low, reverse=True)) == []
+            for direction in (1, -1):
+                chunks = [*iterate_chunks(reader, low, high, reverse=direction < 0)]
+                assert [pair for chunk in chunks for pair in zip(*chunk, strict=True)] == expected[::direction]
+                assert all(keys for keys, _ in chunks)
         if step % 3:
             engine.commit()
         if step % 15 == 14:
