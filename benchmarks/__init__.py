@@ -3,8 +3,8 @@
 ``python -m benchmarks`` compares kvbus with other systems. ``python -m benchmarks.scale`` simulates clusters of
 large machines.
 
-Each module of this package is a command, and so are the packages ``big_data``, ``large_values``, ``request_cost``,
-``scale``, ``storage`` and ``ycsb``. The other packages support the commands.
+Each module of this package is a command, and so are the packages ``big_data``, ``everyday``, ``large_values``,
+``request_cost``, ``scale``, ``storage`` and ``ycsb``. The other packages support the commands.
 
 Use a Python that was built with profile-guided optimization, as those of the images, Debian and conda-forge are. The
 default build of pyenv is 10 to 15 % slower. The ratios between systems also depend on the CPU model.

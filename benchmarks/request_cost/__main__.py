@@ -9,6 +9,7 @@ The loads ``x1`` and ``x64`` are 1 and 64 clients on plain sockets, which have o
 ``shared`` sends such batches to each node in turn, as many clients do that write the same keys. A transaction checks
 and writes two keys. ``10k`` sends batches of 16 values of 10 KB to each node in turn, and the check also covers the
 bytes that the nodes hash, send to each other and write for them. Flushes and compactions are not counted.
+``list`` reads a collection with the blocking client: the 100 values of one hash tag, or those of 16 tags.
 """
 
 from __future__ import annotations

@@ -37,8 +37,8 @@ cluster.initial_members = [{members}]
 gossip.every_s = 0.5
 faults.enabled = true
 keyspaces.default.mode = "{mode}"
+keyspaces.tagged = {{ mode = "{mode}", placement = "tags" }}
 """
-_TAGGED_KEYSPACE = 'keyspaces.tagged = { mode = "cp", placement = "tags" }'
 
 
 class Cluster:
@@ -90,5 +90,5 @@ def _write_config(folder: Path, name: str, ports: dict[str, int], mode: str) -> 
     http, path = f"{HOST}:{ports[name] + 3}", folder / f"{name}.toml"
     text = _CONFIG.format(name=name, endpoints=endpoints(name), http=http, members=members, mode=mode)
     (folder / name).mkdir(parents=True)
-    path.write_text(text + (_TAGGED_KEYSPACE if mode == "cp" else ""), encoding="utf-8")
+    path.write_text(text, encoding="utf-8")
     return path

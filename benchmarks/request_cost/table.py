@@ -13,9 +13,10 @@ PYTHON = "3.11"
 PATH = Path(__file__).with_name(f"python{PYTHON}.txt")
 _LOADS = (*map(" ".join, product(("put", "get"), ("x1", "x64", "client", "batch"))), "put shared")
 _LARGE_LOADS = ("put 10k", "get 10k")
+_RANGE_LOADS = ("list tag", "list all")
 CASES = (
-    *(f"ap {load}" for load in (*_LOADS, *_LARGE_LOADS)),
-    *(f"cp {load}" for load in (*_LOADS, "txn client", *_LARGE_LOADS)),
+    *(f"ap {load}" for load in (*_LOADS, *_LARGE_LOADS, *_RANGE_LOADS)),
+    *(f"cp {load}" for load in (*_LOADS, "txn client", *_LARGE_LOADS, *_RANGE_LOADS)),
 )
 _CHECKED = ("bytecodes", "client_bytecodes", "fsyncs")
 _CHECKED_IF_LARGE = ("bytes_hashed", "bytes_sent", "bytes_written")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import astuple
-from itertools import cycle
+from itertools import cycle, product
 from typing import Any
 
 import cbor2
@@ -23,9 +23,15 @@ _VALUE = b"v" * VALUE_BYTES
 # Every node has coordinated each key of the plain clients. A key of the Python client has only one coordinator.
 _PLAIN_KEYS, _CLIENT_KEYS = ([b"%s-%012d" % (name, number) for number in range(1024)] for name in (b"key", b"own"))
 _PLAIN_CLIENTS = {"x1": 1, "x64": 64}
-_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10, "shared": 12, "10k": 12}
-_BATCH_KEYS, _LARGE_KEYS, _LARGE_BYTES, _TAGS = 256, 16, 10_000, 16
-_KEYS_PER_REQUEST = {"batch": _BATCH_KEYS, "shared": _BATCH_KEYS, "10k": _LARGE_KEYS}
+_REQUESTS = {"x1": 100, "x64": 800, "client": 100, "batch": 10, "shared": 12, "10k": 12, "tag": 20, "all": 2}
+_BATCH_KEYS, _LARGE_KEYS, _LARGE_BYTES, _TAGS, _TAG_KEYS = 256, 16, 10_000, 16, 100
+_KEYS_PER_REQUEST = {
+    "batch": _BATCH_KEYS,
+    "shared": _BATCH_KEYS,
+    "10k": _LARGE_KEYS,
+    "tag": _TAG_KEYS,
+    "all": _TAGS * _TAG_KEYS,
+}
 _SENDS_PER_ROUND = 32
 """The limit for plain requests that start together. It results in the batch sizes of a real cluster."""
 _LOAD_SECONDS = 0.1
@@ -52,6 +58,7 @@ class Workload:
         random.seed(1)
         self._lockstep, self._tracer = lockstep, Tracer("client")
         self._client = _LockstepClient(lockstep, addresses)
+        self._records = self._client.collection("records/", keyspace="tagged", hash_tag=True)
         self._revisions = [0] * _TAGS
         context = zmq.Context[zmq.Socket[bytes]].instance()
         self._sockets = [context.socket(zmq.DEALER) for _ in range(max(_PLAIN_CLIENTS.values()))]
@@ -72,6 +79,8 @@ class Workload:
         _, op, load = case.split()
         random.seed(case)
         self._reset_counts(is_enabled=False)
+        if load == "tag":
+            self._records.put_many((key, {"name": "pump"}) for key in product(range(_TAGS), range(_TAG_KEYS)))
         start = (lockstep.now // _CASE_PERIOD_SECONDS + 1) * _CASE_PERIOD_SECONDS + _CASE_OFFSET_SECONDS
         lockstep.run_until(start, IDLE_STEP_SECONDS)
         self._run(op, load)
@@ -122,6 +131,9 @@ class Workload:
                 run(client.put_many, dict.fromkeys(keys, _VALUE), raise_on_error=True)
             case "get", "batch":
                 run(client.get_many, keys, raise_on_error=True)
+            case "list", _:
+                items: list[object] = run(list, run(self._records.items, (tag,) if load == "tag" else ()))
+                assert len(items) == _KEYS_PER_REQUEST[load]
             case _:
                 assert op == "txn"
                 put = {b"{%d}a" % tag: _VALUE, b"{%d}b" % tag: _VALUE}

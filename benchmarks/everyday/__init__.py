@@ -1,0 +1,1 @@
+"""The benchmark of everyday calls other than gets and puts."""

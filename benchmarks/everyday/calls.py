@@ -1,0 +1,191 @@
+"""The process that makes the calls. It imports only kvbus's public interface, so that any installation can run it.
+
+Its argument holds the options as JSON. It answers each JSON line with one line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import resource
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sized
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from kvbus import AsyncClient, Client, Collection
+
+_TENANT_KEYS = 100
+_HOST = "127.0.0.1"
+_DEADLINE_MS = 60_000
+_START_SECONDS = 60
+
+
+class Calls:
+    """The clients and the data of the cases. Each is set up at its first use."""
+
+    def __init__(self, cleanup: ExitStack, options: dict[str, Any]) -> None:
+        self._cleanup, self._options = cleanup, options
+        self._tenants = [f"t{number:03}" for number in range(options["keys"] // _TENANT_KEYS)]
+        self._keys = [(tenant, number) for number in range(_TENANT_KEYS) for tenant in self._tenants]
+        self._value = {"name": "pump".ljust(options["value_bytes"] - 38, "p"), "tags": ["a", "b"], "level": 3}
+        self._client = cleanup.enter_context(Client(options["addresses"], deadline_ms=_DEADLINE_MS))
+        self._runner = cleanup.enter_context(asyncio.Runner())
+        self._gateway_id: int | None = None
+
+    def cases(self) -> dict[str, Callable[[], object]]:
+        client, run, total = self._client, self._runner.run, len(self._keys)
+        cases: dict[str, Callable[[], object]] = {
+            "list one tenant, with hash tags": lambda: _expect([*self._tagged.items(self._tenant())], _TENANT_KEYS),
+            "list one tenant, default placement": lambda: _expect([*self._plain.items(self._tenant())], _TENANT_KEYS),
+            "list the last ten of one tenant": lambda: [*self._tagged.items(self._tenant(), reverse=True, limit=10)],
+            "list all values": lambda: _expect([*self._tagged.items()], total),
+            "count one tenant": lambda: _expect(range(self._tagged.count(self._tenant())), _TENANT_KEYS),
+            "count all keys": lambda: _expect(range(self._tagged.count()), total),
+            "get 100 values": lambda: self._tagged.get_many(random.sample(self._keys, 100)),
+            "put 1,000 values and clear them": self._put_and_clear,
+            "start a watch without initial values": self._start_watch,
+            "asyncio: list one tenant": lambda: _expect(run(self._list(self._tenant())), _TENANT_KEYS),
+            "asyncio: list all values": lambda: _expect(run(self._list(())), total),
+            "command: scan": lambda: self._export("scan"),
+            "command: scan --values": lambda: self._export("scan", "--values"),
+            "command: dump": lambda: self._export("dump"),
+            "Redis: GET": lambda: self._redis.get(self._name()),
+            "Redis: SET": lambda: self._redis.set(self._name(), json.dumps(self._value), px=self._options["ttl_ms"]),
+            "Redis: MGET of 100": lambda: self._redis.mget([self._name() for _ in range(100)]),
+            "Redis: SCAN of one tenant": lambda: self._redis.scan(0, f"{self._tenant()[0]}/*", 1000),
+            "HTTP: get": lambda: self._fetch(f"/d/%7B{self._tenant()[0]}%7D%23%25d{7:020}%23"),
+            "HTTP: list one tenant": lambda: self._fetch(f"?with_values=true&prefix=d/%7B{self._tenant()[0]}%7D"),
+        }
+        if self._options["mode"] == "cp":
+            cases["increment"] = lambda: client.incr("n")
+            cases["transaction on two keys"] = lambda: client.transact(_transfer, keyspace="tagged")
+            cases["Redis: INCR"] = lambda: self._redis.incr("n")
+        return cases
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of this process, its commands and its gateway."""
+        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
+        threads = Path(f"/proc/{self._gateway_id}/task").glob("*/schedstat")
+        gateway_ns = sum(int(thread.read_text().split()[0]) for thread in threads)
+        return time.process_time() + commands.ru_utime + commands.ru_stime + gateway_ns / 1e9
+
+    def _tenant(self) -> tuple[str]:
+        return (random.choice(self._tenants),)
+
+    def _name(self) -> str:
+        return "{}/{}".format(*random.choice(self._keys))
+
+    @cached_property
+    def _tagged(self) -> Collection[Any]:
+        return self._filled(self._client.collection("d/", keyspace="tagged", hash_tag=True))
+
+    @cached_property
+    def _plain(self) -> Collection[Any]:
+        return self._filled(self._client.collection("d/"))
+
+    def _filled(self, collection: Collection[Any]) -> Collection[Any]:
+        for at in range(0, len(self._keys), 1000):
+            collection.put_many(dict.fromkeys(self._keys[at : at + 1000], self._value), ttl_ms=self._options["ttl_ms"])
+        return collection
+
+    def _put_and_clear(self) -> None:
+        fresh, parts = self._client.collection("n/", keyspace="tagged", hash_tag=True), (os.urandom(4).hex(),)
+        fresh.put_many(((*parts, number), self._value) for number in range(1000))
+        _expect(range(fresh.clear(parts)), 1000)
+
+    def _start_watch(self) -> None:
+        with self._tagged.watch(initial=False):
+            pass
+
+    @cached_property
+    def _async_client(self) -> AsyncClient:
+        _ = self._tagged
+        client = AsyncClient(self._options["addresses"], deadline_ms=_DEADLINE_MS)
+        self._cleanup.callback(lambda: self._runner.run(client.close()))
+        return client
+
+    async def _list(self, parts: tuple[str, ...]) -> list[Any]:
+        return [
+            item async for item in self._async_client.collection("d/", keyspace="tagged", hash_tag=True).items(parts)
+        ]
+
+    def _command(self, *arguments: str) -> list[str]:
+        return [sys.executable, "-m", "kvbus", *arguments, "--dir", self._options["folder"]]
+
+    def _export(self, *arguments: str) -> None:
+        _ = self._tagged
+        subprocess.run(self._command(*arguments, "--ks", "tagged"), stdout=subprocess.DEVNULL, check=True)
+
+    @cached_property
+    def _gateway(self) -> tuple[redis.Redis, HTTPConnection]:
+        if self._options["mode"] == "ap":
+            add = self._command("keyspace", "add", "redis", "--conflicts", "newest")
+            subprocess.run(add, stdout=subprocess.DEVNULL, check=True)
+        port = self._options["port"]
+        listen = ("--redis", f"{_HOST}:{port}", "--http", f"{_HOST}:{port + 1}")
+        command = self._command("gateway", *listen, "--db", "0=redis", "--create")
+        process = self._cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
+        self._cleanup.callback(process.terminate)
+        self._gateway_id, deadline = process.pid, time.monotonic() + _START_SECONDS
+        while process.poll() is None and time.monotonic() < deadline:
+            with suppress(ConnectionError):
+                (connection := HTTPConnection(_HOST, port + 1)).connect()
+                return redis.Redis(_HOST, port), connection
+            time.sleep(0.1)
+        raise RuntimeError("the gateway has not started")
+
+    @cached_property
+    def _redis(self) -> redis.Redis:
+        gateway, value = self._gateway[0], json.dumps(self._value)
+        items = {f"{tenant}/{number}": value for tenant, number in self._keys}
+        self._client.put_many(items, keyspace="redis", ttl_ms=self._options["ttl_ms"], raise_on_error=True)
+        return gateway
+
+    def _fetch(self, path: str) -> None:
+        _, connection = self._tagged, self._gateway[1]
+        connection.request("GET", f"/v1/kv/tagged{path}")
+        response = connection.getresponse()
+        body = response.read()
+        assert response.status == 200, body
+
+
+def _expect(results: Sized, count: int) -> None:
+    assert len(results) == count, f"found {len(results)} of {count} keys"
+
+
+def _transfer(transaction: Any) -> None:
+    for key, amount in (("{b}1", 1), ("{b}2", -1)):
+        transaction.put(key, str(int(transaction.get(key) or 0) + amount))
+
+
+def main() -> None:
+    with ExitStack() as cleanup:
+        calls = Calls(cleanup, json.loads(sys.argv[1]))
+        cases = calls.cases()
+        for request in map(json.loads, sys.stdin):
+            if not request:
+                print(json.dumps({"cases": [*cases]}), flush=True)
+                continue
+            call, count, cpu_seconds, started_at = cases[request["case"]], 0, calls.cpu_seconds(), time.perf_counter()
+            while (seconds := time.perf_counter() - started_at) < request["seconds"] or not count:
+                call()
+                count += 1
+            print(
+                json.dumps({"calls": count, "seconds": seconds, "cpu": calls.cpu_seconds() - cpu_seconds}), flush=True
+            )
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    main()
