@@ -16,7 +16,15 @@ from kvbus.ports.mode import ModePlugin
 from tests.sim.bench import Bench, Reply
 from tests.sim.durability import durable_copies
 
-OPERATIONS = {"get": "get", "mget": "get", "put": "put", "mput": "put", "delete": "delete", "scan": "scan"}
+OPERATIONS = {
+    "get": "get",
+    "mget": "get",
+    "put": "put",
+    "mput": "put",
+    "delete": "delete",
+    "mdelete": "delete",
+    "scan": "scan",
+}
 # The optional fields that the protocol defines for each operation. Each mode declares the fields that it supports.
 OPTIONS: dict[str, dict[str, Any]] = {
     "get": {"r": 1, "pr": 1, "cl": "one", "stale": True, "receipt": True, "explain": True},
@@ -27,11 +35,12 @@ OPTIONS: dict[str, dict[str, Any]] = {
              "session": bytes(16), "seq": 1},
     "delete": {"w": 1, "pw": 1, "cl": "one", "ctx": b"", "receipt": True, "rev": 0,
                "session": bytes(16), "seq": 1},
+    "mdelete": {"w": 1, "pw": 1, "cl": "one", "ctxs": [None], "receipt": True, "session": bytes(16), "seq": 1},
     "scan": {"r": 1, "pr": 1, "cl": "one", "stale": True, "receipt": True},
 }  # fmt: skip
 BODIES: dict[str, dict[str, Any]] = {
     "get": {"key": b"k"}, "mget": {"keys": [b"k"]}, "put": {"key": b"k", "value": b"v"},
-    "mput": {"keys": [b"k"], "values": [b"v"]}, "delete": {"key": b"k"}, "scan": {},
+    "mput": {"keys": [b"k"], "values": [b"v"]}, "delete": {"key": b"k"}, "scan": {}, "mdelete": {"keys": [b"k"]},
 }  # fmt: skip
 
 

@@ -20,6 +20,7 @@ from kvbus.errors import (
     StaleEpoch,
     TooLarge,
     UnknownKeyspace,
+    UnknownOp,
     Unsupported,
 )
 
@@ -30,8 +31,8 @@ _MIN_SHARE_IN_OVERLOAD, _MIN_SHARE_IN_BURST = 0.5, 0.25
 """With less of its deadline left, a retry risks turning a refusal into a timeout."""
 _TO_CONNECT_SECONDS = 0.2
 """The delay before the last attempt, which leaves time to discover other nodes and connect to them."""
-_REFUSALS_OF_CONTENT = (BadRequest, TooLarge, Unsupported)
-"""The errors with which one operation can make a node refuse a whole request."""
+_REFUSALS_OF_CONTENT = (BadRequest, TooLarge, UnknownOp, Unsupported)
+"""The errors that can apply to a batch but not to its operations. A node of version 0.10.0 lacks ``mdelete``."""
 
 
 class RetryPolicy:

@@ -538,7 +538,7 @@ class ClientMachine:
             (self._typed.add if reply.get("typed") is True else self._typed.discard)(operations[0].params.keyspace)
             results = [*request.frame.numbers(total)]
         elif kind in ("delete", "cas") and operations[0].value is None:
-            results = [as_deletion(results[0])]
+            results = [*map(as_deletion, results)]
         if reply.get("degraded") is True and kind in WRITES:
             self.degraded_writes += sum(not isinstance(outcome, ClientError) for outcome in results)
             if ClientMachine.on_degraded is not None:
