@@ -125,8 +125,6 @@ class DataDirectory:
             self.config = config.with_topology(restored)
             self.topology.update(restored)
             self.paxos_state = replace(self.paxos_state, document=restored)
-        if (accepted := self.paxos_state.value) is not None:
-            self.paxos_state = replace(self.paxos_state, value=with_cp_modes(accepted, self.identity.modes))
         self._reserved_space.reserve_for(self.paxos_state.document)
         if voter and not self.identity.copy_of:
             self.paxos_state = replace(self.paxos_state, voter=voter)
@@ -303,7 +301,6 @@ class DataDirectory:
             self._log("hold_not_handed_on", {"reason": str(error)})
             return
         self._save_lease(assembly)
-        # A mode that does not inherit from the ``Mode`` protocol may have no such method.
         states = {name: mode.shutdown_state() for name, mode in assembly.node.modes.items()}
         try:
             save_states(self._disk, self.identity, assembly.node.engine, states)

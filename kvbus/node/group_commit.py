@@ -99,7 +99,6 @@ class GroupCommit:
             return True
         if len(self._modes) != self._mode_count:
             self._mode_count = len(self._modes)
-            # A mode that does not inherit from the ``Mode`` protocol may lack the attribute.
             self._has_blocking_mode = not all(mode.steps_during_commits for mode in self._modes.values())
         return self._has_blocking_mode
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kvbus.core.links import Links
     from kvbus.core.locator import Located, Locator
     from kvbus.core.metrics import Metrics
-    from kvbus.core.pacing import Pacer
+    from kvbus.core.pacing import Pacer, WorkKind
     from kvbus.core.quorum import ReplicaSet
     from kvbus.core.request import DEADLINE_SHARE, Call, Options, RequestColumns, ScanRequest
     from kvbus.core.tick import REPAIR_NOW, STOP_JOB, Effects, Tick
@@ -125,6 +125,7 @@ __all__ = [
     "Tick",
     "Topology",
     "VersionedPlugin",
+    "WorkKind",
     "Worker",
     "pack_column",
     "partition_of_key",
@@ -141,7 +142,7 @@ _NAMES_BY_MODULE = {
     "kvbus.core.links": ("Links",),
     "kvbus.core.locator": ("Located", "Locator"),
     "kvbus.core.metrics": ("Metrics",),
-    "kvbus.core.pacing": ("Pacer",),
+    "kvbus.core.pacing": ("Pacer", "WorkKind"),
     "kvbus.core.quorum": ("ReplicaSet",),
     "kvbus.core.request": ("DEADLINE_SHARE", "Call", "Options", "RequestColumns", "ScanRequest"),
     "kvbus.core.tick": ("REPAIR_NOW", "STOP_JOB", "Effects", "Tick"),
