@@ -58,7 +58,7 @@ def test_operations_of_one_turn_share_a_frame() -> None:
     assert [operation.outcome for operation in operations] == [PutReply(b"x", True, 1), PutReply(b"y", True, 1)]
 
 
-def test_gets_and_puts_do_not_share_a_frame_and_deletes_travel_alone() -> None:
+def test_gets_puts_and_deletes_each_share_a_frame_of_their_own() -> None:
     delete = Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"c", None, b"ctx")
     sends = sent(
         introduced(),
@@ -69,7 +69,8 @@ def test_gets_and_puts_do_not_share_a_frame_and_deletes_travel_alone() -> None:
         delete,
         Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"d"),
     )
-    assert [body(send)["op"] for send in sends] == ["mget", "mput", "delete", "delete"]
+    assert [body(send)["op"] for send in sends] == ["mget", "mput", "mdelete"]
+    assert body(sends[2])["ctxs"] == [b"ctx", None]
 
 
 def test_other_options_and_keyspaces_do_not_share_a_frame() -> None:

@@ -187,7 +187,8 @@ def test_a_renewal_waits_for_nothing(obstacle, monkeypatch) -> None:
     elif obstacle != "its key":
         limit = "MAX_FRAMES_IN_FLIGHT" if obstacle == "frames in flight" else "MAX_PENDING_OPERATIONS"
         monkeypatch.setattr(state_machine, limit, 8)
-    sent(machine, put(b"lock"), *(delete(b"%d" % number) for number in range(20)))
+    params = RequestParams("default", 5000, (("ttl_ms", 1),))
+    sent(machine, put(b"lock"), *(Operation("touch", params, b"%d" % number) for number in range(20)))
     renewal = Operation("touch", RequestParams("default", 5000, (("rev", 1),), is_ordered=False), b"lock")
     (send,) = sent(machine, delete(b"lock"), renewal)
     assert answered(machine, send) == []

@@ -362,11 +362,10 @@ def test_burst_waits_longer_for_a_late_refusal():
 
 def test_single_frames_of_a_packing_client_are_bounded_too() -> None:
     machine = introduced()
-    deletes = [
-        Operation("delete", RequestParams("default", 5000, NO_OPTIONS), b"%d" % n, None, b"c") for n in range(20_000)
-    ]
-    first = sent(machine, *deletes)
+    params = RequestParams("default", 5000, (("ttl_ms", 1),))
+    touches = [Operation("touch", params, b"%d" % n) for n in range(20_000)]
+    first = sent(machine, *touches)
     assert len(first) == MAX_FRAMES_IN_FLIGHT
     for send in first:
         answer(machine, send, ctx=b"d")
-    assert [body(send)["key"] for send in machine.flush(0.0)][:2] == [delete.key for delete in deletes[8192:8194]]
+    assert [body(send)["key"] for send in machine.flush(0.0)][:2] == [touch.key for touch in touches[8192:8194]]
