@@ -46,6 +46,7 @@ WORKLOADS = (
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = (
     "spare_nodes", "layout", "workloads", "copysets", "small_logs", "tiny_levels", "racks", "sync", "mixed_timeouts",
+    "new_clients",
 )  # fmt: skip
 _MIXED_TIMEOUTS_MS = (1000, 5000, 2000)
 _SWARM_FAULTS = (
@@ -176,6 +177,8 @@ class Plan:
     Raft archive. ``racks`` is the number of racks that the initial members are in, or 0 if all nodes share one.
     ``sync`` is the durability setting. ``tiny_levels`` makes a few kilobytes reach every kind of compaction.
     ``mixed_timeouts`` gives the nodes different failure timeouts.
+
+    In a liveness plan, ``new_clients`` opens a client for each of some puts.
     """
 
     seed: int
@@ -199,6 +202,7 @@ class Plan:
     racks: int = 0
     sync: Literal["batch", "interval", "none"] = "batch"
     mixed_timeouts: bool = False
+    new_clients: bool = False
 
     def names(self) -> list[str]:
         """Return the names of the initial members, followed by the names of the nodes that may join later."""

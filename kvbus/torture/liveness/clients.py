@@ -15,6 +15,7 @@ from kvbus.client.api.options import default_params
 from kvbus.client.api.procedures import Caller, Pause, Procedure
 from kvbus.client.api.watch import Watch
 from kvbus.client.failures import LockTimeout
+from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError
 from kvbus.sim.client import ClientShell
 from kvbus.sim.plain_client import Fields, PlainClient
@@ -30,6 +31,8 @@ PREFIX = b"item/"
 CLIENTS_END = -2
 """The network endpoint whose links the routing clients share."""
 _ROUTING_CLIENTS = 3
+_NEW_CLIENT_SHARE = 0.25
+"""The share of the routed puts for which a client is opened, as a script opens one."""
 _CONNECT_SECONDS = 0.3
 _LOCK_TTL_MS, _LOCK_INTERVAL_SECONDS = 10_000, 2.0
 
@@ -136,11 +139,23 @@ class Clients:
         if not node:
             operation = ScriptOperation(op, default_params(keyspace, _DEADLINE_MS), key or None, value)
             operation.resume = lambda outcome: finish(_error_of_outcome(outcome))
-            rng.choice(self._shells).submit(operation)
+            is_new = self._plan.new_clients and op == "put" and rng.random() < _NEW_CLIENT_SHARE
+            (self._call_once if is_new else rng.choice(self._shells).submit)(operation)
         else:
             fields: dict[str, Fields] = {"put": {"key": key, "value": value}, "get": {"key": key}, "scan": {}}
             request = {"op": op, "ks": keyspace, "deadline_ms": _DEADLINE_MS, **fields[op]}
             self._connections[node].ask(request, lambda reply: finish(_error_of(reply)), patience=_DEADLINE_MS / 1000)
+
+    def _call_once(self, operation: ScriptOperation) -> None:
+        """Open a client for one operation."""
+        shell, resume = self._open_shell(), operation.resume
+
+        def close(outcome: Outcome) -> None:
+            self._timeline.at(self._timeline.now, shell.close)
+            resume(outcome)
+
+        operation.resume = close
+        shell.submit(operation)
 
     def _begin(self, op: str, keyspace: str, key: bytes, node: str) -> Callable[[str], None]:
         """Record the start of a request, and return the function that receives its error."""
