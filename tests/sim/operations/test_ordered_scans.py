@@ -5,6 +5,7 @@ from itertools import product
 
 import pytest
 
+from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.core.keyspace import AFTER_KEYS, Keyspace
 from kvbus.core.topology.features import FEATURES
 from kvbus.errors import BadRequest, ConfigError
@@ -196,3 +197,16 @@ def test_a_single_partition_moves_and_is_dropped_in_bounded_steps(mode, purges):
     world.timeline.run(3)
     assert not list(world.processes[target].engine.scan(head, head + AFTER_KEYS))
     assert max(purges, default=0) <= 1024
+
+
+@MODES
+@pytest.mark.parametrize("placement", ["tags", "one"])
+def test_a_client_sends_an_ordered_scan_to_an_owner(monkeypatch, mode, placement):
+    world = cluster(mode, placement, 7)
+    client, receivers = world.client(), {}
+    client.put_many({b"{%d}" % tag: b"v" for tag in range(12)})
+    world.timeline.run(1)
+    monkeypatch.setattr(ClientMachine, "on_send", lambda sent, _, name: receivers.update({sent[0].kind: name}))
+    for tag in range(12):
+        assert keys_of(client.scan(b"{%d}" % tag)) == [b"{%d}" % tag]
+        assert receivers.pop("scan") in world.owners("default", b"{%d}" % tag)
