@@ -29,7 +29,9 @@ _SETTINGS = """
 [keyspaces]
 default = {{ mode = "{mode}" }}
 tagged = {{ mode = "{mode}", placement = "tags" }}
+redis = {{ mode = "{mode}", {redis} }}
 """
+_REDIS_SETTINGS = {"ap": 'conflicts = "newest"', "cp": 'placement = "one", typed = true'}
 
 
 class Installation:
@@ -42,7 +44,7 @@ class Installation:
             children.folder / name, lambda arguments: run([*python, "-m", "kvbus", *arguments], _PATIENCE_SECONDS)
         )
         children.cleanup.callback(cluster.down)
-        cluster.up(3, _SETTINGS.format(mode=mode), mode=mode)
+        cluster.up(3, _SETTINGS.format(mode=mode, redis=_REDIS_SETTINGS[mode]), mode=mode)
         options = {**load, "mode": mode, "addresses": cluster.addresses, "port": free_base_port(1)}
         options["folder"] = str(cluster.folder)
         command = [*python, str(Path(__file__).with_name("calls.py")), json.dumps(options)]

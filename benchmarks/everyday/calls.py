@@ -129,12 +129,9 @@ class Calls:
 
     @cached_property
     def _gateway(self) -> tuple[redis.Redis, HTTPConnection]:
-        if self._options["mode"] == "ap":
-            add = self._command("keyspace", "add", "redis", "--conflicts", "newest")
-            subprocess.run(add, stdout=subprocess.DEVNULL, check=True)
         port = self._options["port"]
         listen = ("--redis", f"{_HOST}:{port}", "--http", f"{_HOST}:{port + 1}")
-        command = self._command("gateway", *listen, "--db", "0=redis", "--create")
+        command = self._command("gateway", *listen, "--db", "0=redis")
         process = self._cleanup.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL))
         self._cleanup.callback(process.terminate)
         self._gateway_id, deadline = process.pid, time.monotonic() + _START_SECONDS
