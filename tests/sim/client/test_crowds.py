@@ -201,7 +201,8 @@ async def run(cluster, crowd, script, tag, tasks, deadline_ms):
             await perform(*each)
 
     async with AsyncClient.from_url(url, retry_writes=crowd.retry_writes, deadline_ms=deadline_ms) as client:
-        await client.get("connect", deadline_ms=5000)
+        # A new client's first write waits for its connections, which is no part of the comparison.
+        await client.put("connect", "", deadline_ms=5000)
         started_at = cluster.now()
         errors = await asyncio.gather(*(work(script[task::tasks]) for task in range(tasks)), return_exceptions=True)
         seconds = cluster.now() - started_at
