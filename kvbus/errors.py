@@ -186,6 +186,15 @@ class Conflict(ClientError):
     code = "conflict"
 
 
+class HistoryLost(ClientError):
+    """A change feed may miss changes after its cursor. Start without a cursor, and scan the keys again.
+
+    ``details["cause"]`` is ``"too_old"``, ``"restarted"`` or ``"replaced"``.
+    """
+
+    code = "history_lost"
+
+
 class PossiblyUndone(ClientError):
     """A transaction with this id has committed, but a restore may have undone it. Check the data before you retry."""
 

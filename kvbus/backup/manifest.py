@@ -31,6 +31,7 @@ class KeyspaceBackup:
     Attributes:
         typed: Whether the keyspace is typed, in which case its pages hold encoded values.
         value_bytes: The keyspace's value limit, or 0 if it has none.
+        history_ms: The retention of the keyspace's history, or 0. The backup does not contain the history.
         quota_bytes: The keyspace's quota, or 0 if it has none.
         settings: The consistency settings that the keyspace's mode accepts.
         max_rev: The highest revision of a stored value, or the keyspace's ``rev_base`` if that is higher.
@@ -44,6 +45,7 @@ class KeyspaceBackup:
     typed: bool = False
     value_bytes: int = 0
     quota_bytes: int = 0
+    history_ms: int = 0
     settings: Mapping[str, object]
     max_rev: int
     is_degraded: bool

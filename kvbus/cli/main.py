@@ -37,6 +37,7 @@ _PANELS = {
         "touch": ("data.keys:touch", "Set a key's TTL."),
         "scan": ("data.scan:scan", "List keys, optionally by prefix."),
         "watch": ("data.watch:watch", "Print changes to keys as they happen."),
+        "changes": ("data.changes:changes", "Print every change after a cursor (CP keyspaces)."),
         "load": ("transfer.load:load", "Import JSON or CSV, or from Redis, etcd or Consul."),
         "dump": ("transfer.dump:dump", "Export keys and values as JSON lines or CSV."),
     },

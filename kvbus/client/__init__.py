@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from kvbus.client.aio.collection import AsyncCollection
     from kvbus.client.aio.lock import AsyncLock
     from kvbus.client.aio.mirror import AsyncMirror
+    from kvbus.client.api.feed import ChangeBatch
     from kvbus.client.api.lease import lock_value
     from kvbus.client.api.transactions import AsyncTransaction, Transaction
     from kvbus.client.collection.keys import Key
@@ -37,6 +38,7 @@ __all__ = [
     "AsyncLock",
     "AsyncMirror",
     "AsyncTransaction",
+    "ChangeBatch",
     "Client",
     "Collection",
     "Entry",
@@ -67,6 +69,7 @@ _MODULES = {
     "Client": "kvbus.client.sync.client",
     "AsyncCollection": "kvbus.client.aio.collection",
     "Collection": "kvbus.client.sync.collection",
+    "ChangeBatch": "kvbus.client.api.feed",
     "Entry": "kvbus.client.collection.view",
     "Item": "kvbus.client.collection.view",
     "ItemChange": "kvbus.client.collection.view",

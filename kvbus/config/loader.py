@@ -12,7 +12,8 @@ from pathlib import Path
 from kvbus.config.node_config import Listen, NodeConfig, replication_factor
 from kvbus.config.schema import KeyspaceSection, Location, Origin, Settings, read_settings
 from kvbus.core.addresses import is_address, is_wildcard, join_address, split_address
-from kvbus.core.keyspace import Keyspace, space_of
+from kvbus.core.history import TOO_MANY_PARTITIONS
+from kvbus.core.keyspace import ALL_PARTITIONS, Keyspace, space_of
 from kvbus.core.keyspace_settings import non_default_settings
 from kvbus.core.placement.ring import partition_shift
 from kvbus.core.placement.table import load_bounds
@@ -276,6 +277,8 @@ class _Validator:
             raise self._origin.error(("keyspaces", name, "mode"), str(error)) from None
         for key, problem in section.unsupported(section.mode, capabilities, is_typed=section.typed):
             raise self._origin.error(("keyspaces", name, key), problem)
+        if section.history_ms and self._settings.cluster.partitions == ALL_PARTITIONS:
+            raise self._origin.error(("keyspaces", name, "history_ms"), f"{TOO_MANY_PARTITIONS}; remove this setting")
         for other in earlier.values() if capabilities.uses_raft_groups else ():
             if other.mode != section.mode and mode_capabilities(other.mode).uses_raft_groups:
                 problem = f"a cluster can have only one mode with Raft groups; use mode {other.mode}"

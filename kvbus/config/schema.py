@@ -32,6 +32,7 @@ from pydantic import (
 
 from kvbus.core.capabilities import Capabilities
 from kvbus.core.health.signals import DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS
+from kvbus.core.history import MAX_HISTORY_MS, MIN_HISTORY_MS, find_history_conflict
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name
@@ -138,6 +139,12 @@ class ClusterSection(Section):
     existing: bool = True
 
 
+def _check_history_ms(history_ms: int) -> int:
+    if 0 < history_ms < MIN_HISTORY_MS:
+        raise ValueError(f"should be {MIN_HISTORY_MS} or more, or 0 for no history")
+    return history_ms
+
+
 class KeyspaceSection(Section):
     """``[keyspaces.NAME]``: a keyspace's mode, placement, limits, quorums and conflict resolution."""
 
@@ -146,6 +153,7 @@ class KeyspaceSection(Section):
     typed: bool = False
     value_bytes: int = Field(default=0, ge=0, le=MAX_VALUE_BYTES)
     quota_bytes: Quota = 0
+    history_ms: Annotated[int, Field(ge=0, le=MAX_HISTORY_MS), AfterValidator(_check_history_ms)] = 0
     r: Quorum | None = None
     w: Quorum | None = None
     availability: Literal["always", "quorum"] = "always"
@@ -161,6 +169,10 @@ class KeyspaceSection(Section):
             yield "typed", f"mode {mode} has no typed keyspaces; remove this setting"
         if is_typed and "conflicts" in self.model_fields_set:
             yield "conflicts", "a typed keyspace merges concurrent writes by their type; remove this setting"
+        if self.history_ms and (
+            conflict := find_history_conflict(mode, is_typed=is_typed, quota_bytes=self.quota_bytes)
+        ):
+            yield "history_ms", f"{conflict}; remove this setting"
 
 
 class DurabilitySection(Section):

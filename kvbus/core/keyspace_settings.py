@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 
+from kvbus.core.history import HISTORY_MS, MAX_HISTORY_MS
 from kvbus.core.keyspace import MAX_QUOTA_BYTES, MAX_VALUE_BYTES
 from kvbus.core.placement.tags import PLACEMENTS
 
@@ -36,6 +37,7 @@ SETTINGS: Mapping[str, Setting] = {
     "typed": Setting(_FLAG, "--typed", is_permanent=True),
     "value_bytes": Setting(range(MAX_VALUE_BYTES + 1), "--value-bytes"),
     "quota_bytes": Setting(range(MAX_QUOTA_BYTES + 1), "--quota"),
+    HISTORY_MS: Setting(range(MAX_HISTORY_MS + 1), "--history-ms"),
 }
 PERMANENT_SETTINGS = tuple(name for name, setting in SETTINGS.items() if setting.is_permanent)
 LIMIT_SETTINGS = tuple(name for name, setting in SETTINGS.items() if not setting.is_permanent)

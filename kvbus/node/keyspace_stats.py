@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import cast
 
+from kvbus.core.history import HistorySize, KeepsHistory
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Load, stat_name
 from kvbus.ports.engine import Engine, MeasuringEngine
+from kvbus.ports.mode import Mode
 
 
 def stored_bytes(engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str, int]:
@@ -16,6 +18,13 @@ def stored_bytes(engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str,
         return {}
     sizes = cast("MeasuringEngine", engine).keyspace_bytes([keyspace.space for keyspace in keyspaces.values()])
     return dict(zip(keyspaces, sizes, strict=True))
+
+
+def history_sizes(modes: Iterable[Mode]) -> dict[str, HistorySize]:
+    """Return the size of each keyspace's history by name, without the keyspaces that have none."""
+    return {
+        name: size for mode in modes if isinstance(mode, KeepsHistory) for name, size in mode.history_sizes().items()
+    }
 
 
 def keyspace_stats(loads: Mapping[str, Load], engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str, int]:

@@ -6,10 +6,11 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import Any, Protocol
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
+from kvbus.client.api.watch import Watch
 from kvbus.client.failures import Unreachable
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.retrying_machine import new_machine
@@ -227,6 +228,16 @@ class BlockingShell:
 
     def _wait(self, operations: Sequence[Operation]) -> None:
         self._pass_time(lambda: all(operation.outcome is not None for operation in operations))
+
+    def wait_until(self, condition: Callable[[], bool], new_watch: Watch[Any] | None) -> None:
+        """Start ``new_watch`` if it is given, and advance the virtual time until ``condition`` holds."""
+        if new_watch is not None:
+            if self._closed:
+                raise RuntimeError("the client is closed; open a new one")
+            with self._guard:
+                self.machine.watches.add(new_watch)
+                self._shell.wake()
+        self._pass_time(condition)
 
     def start_probe(self, params: RequestParams, key: str, pause_seconds: float) -> Callable[[], bool]:
         """Read ``key`` in the background until a node responds, as the thread of a real cache backend does.

@@ -64,6 +64,15 @@ QuotaOption = Annotated[
         "has no quota.",
     ),
 ]
+HistoryOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="MS",
+        min=0,
+        help="Time for which a CP keyspace keeps its changes for kvbus changes, at least 60000. With 0, the default, "
+        "it keeps none.",
+    ),
+]
 
 
 class Siblings(StrEnum):
@@ -126,6 +135,7 @@ def add(
     ] = False,
     value_bytes: ValueBytesOption = None,
     quota: QuotaOption = None,
+    history_ms: HistoryOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -145,7 +155,13 @@ def add(
         "availability": availability,
         "conflicts": conflicts,
         **non_default_settings(
-            {"placement": placement, "typed": typed, "value_bytes": value_bytes, "quota_bytes": quota}
+            {
+                "placement": placement,
+                "typed": typed,
+                "value_bytes": value_bytes,
+                "quota_bytes": quota,
+                "history_ms": history_ms,
+            }
         ),
     }
     _request_change(name, settings, cluster, output, is_new=True)
@@ -170,6 +186,7 @@ def change(
     yes: Annotated[bool, typer.Option("--yes", help="With --mode: do not ask for confirmation.")] = False,
     value_bytes: ValueBytesOption = None,
     quota: QuotaOption = None,
+    history_ms: HistoryOption = None,
     r: ReadOption = None,
     w: WriteOption = None,
     availability: AvailabilityOption = None,
@@ -182,7 +199,7 @@ def change(
     Settings that you omit keep their current values. A switch to AP begins with the default consistency settings.
     """
     settings = {"r": _quorum(r), "w": _quorum(w), "availability": availability, "conflicts": conflicts}
-    limits = {"value_bytes": value_bytes, "quota_bytes": quota}
+    limits = {"value_bytes": value_bytes, "quota_bytes": quota, "history_ms": history_ms}
     if mode is None:
         if siblings is not None or preview:
             raise typer.BadParameter("--siblings and --preview apply only to a switch; add --mode, or omit them")

@@ -27,7 +27,7 @@ from kvbus.cli.status.findings import (
     restart_warnings,
 )
 from kvbus.cli.status.guarantees import guarantees, known_settings
-from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size, quota_warnings
+from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, history_size, keyspace_size, quota_warnings, stored_text
 from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
@@ -175,6 +175,11 @@ def _draw_keyspaces(survey: Survey) -> None:
     for name, keyspace in keyspaces.items():
         if limit := keyspace.get("value_bytes"):
             print_styled(f"\nvalues can have {limit:,} bytes in {names([name])} (value_bytes)")
+        if history := history_size(survey, name):
+            print_styled(
+                f"\nthe history of {names([name])} has {stored_text(history['history_bytes'])} on all nodes, and its oldest "
+                f"change is {history['history_age_s']:,} s old (history_ms = {keyspace.get('history_ms', 0)})"
+            )
 
 
 def _faults(survey: Survey) -> list[str]:
@@ -189,7 +194,8 @@ def status_report(survey: Survey) -> dict[str, object]:
         "epoch": survey.topology["epoch"],
         **Progress.of(survey.topology)._asdict(),
         "keyspaces": {
-            name: {**each, **keyspace_size(survey, name, each).as_map()} for name, each in _keyspaces(survey).items()
+            name: {**each, **keyspace_size(survey, name, each).as_map(), **history_size(survey, name)}
+            for name, each in _keyspaces(survey).items()
         },
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),

@@ -46,6 +46,14 @@ def keyspace_size(survey: Survey, name: str, settings: Mapping[str, object]) -> 
     return KeyspaceSize(by_node, cast("int", settings.get("quota_bytes", 0)))
 
 
+def history_size(survey: Survey, name: str) -> dict[str, int]:
+    """Return the fields for JSON that describe a keyspace's history, or nothing if no node reports one."""
+    size, age = stat_name(name, "history_kib"), stat_name(name, "history_age_s")
+    if not (stats := [report.stats for report in survey.reports.values() if size in report.stats]):
+        return {}
+    return {"history_bytes": sum(each[size] for each in stats) << 10, "history_age_s": max(each[age] for each in stats)}
+
+
 def quota_warnings(survey: Survey) -> Iterator[str]:
     """Warn about the keyspaces that are near their quotas or above them. The cluster is still healthy."""
     for name, settings in cast("Mapping[str, Mapping[str, object]]", survey.hello.get("keyspaces", {})).items():

@@ -32,6 +32,7 @@ from kvbus.client.aio.reader_thread import ReaderThread
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, is_unreachable
+from kvbus.client.api.feed import ChangeBatch, ChangeFeed
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_turns import LockTurns
 from kvbus.client.api.lock_waiters import WaitQueues
@@ -56,7 +57,7 @@ from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text
 from kvbus.client.api.scan import AsyncEntries, Scan, ScanPage
 from kvbus.client.api.transactions import AsyncTransaction, TransactLoop, reject_lazy_result
 from kvbus.client.api.turn import Turn
-from kvbus.client.api.watch import Watch
+from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.view import View
 from kvbus.client.default_options import DefaultOptions
 from kvbus.client.machine.batching import FRAME_KEYS
@@ -568,6 +569,15 @@ class AsyncClient(DefaultOptions):
             changes.submit()
         return changes
 
+    def changes(
+        self, prefix: Text = b"", after: bytes | None = None, *, keyspace: str | None = None
+    ) -> AsyncChanges[ChangeBatch[Change]]:
+        """Follow every change of the keys that start with ``prefix``, with ``async for``. See :meth:`Client.changes`.
+
+        The call returns at once. The feed starts with ``async with`` or the first iteration, which raise the errors.
+        """
+        return AsyncChanges(ChangeFeed(self._defaults, prefix, keyspace, after), self._start_watch)
+
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
     ) -> AsyncLock:
@@ -601,7 +611,7 @@ class AsyncClient(DefaultOptions):
         self._transport.close()
         self._loop = None
 
-    def _start_watch(self, watch: Watch) -> None:
+    def _start_watch(self, watch: Watch[Any]) -> None:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._bind(loop)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
 
 from kvbus.client.aio.mirror import AsyncMirror
+from kvbus.client.api.feed import ChangeBatch
 from kvbus.client.api.options import ReadOptions, TouchOptions, TransactOptions, WriteOptions
 from kvbus.client.api.scan import AsyncEntries
 from kvbus.client.api.transactions import AsyncTransaction
@@ -32,6 +33,7 @@ from kvbus.errors import Unsupported
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.watch import AsyncChanges
+    from kvbus.client.api.watch import Change
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -175,6 +177,13 @@ class AsyncCollection(Generic[T]):
         decoder = ChangeDecoder(self._view, parts, on_invalid)
         return AsyncItemChanges(self._client.watch(decoder.prefix, **self._view.options("watch", options)), decoder)
 
+    def changes(
+        self, parts: tuple[Part, ...] = (), after: bytes | None = None, *, on_invalid: OnInvalid = "raise"
+    ) -> AsyncItemBatches[T]:
+        """See :meth:`Collection.changes`."""
+        decoder = ChangeDecoder(self._view, parts, on_invalid)
+        return AsyncItemBatches(self._client.changes(decoder.prefix, after, keyspace=self._view.keyspace), decoder)
+
     def mirror(
         self, parts: tuple[Part, ...] = (), *, on_invalid: OnInvalid = "raise", wait_for_cluster: bool = False
     ) -> AsyncMirror[T]:
@@ -264,6 +273,32 @@ class AsyncItemChanges(AsyncIterator[ItemChange[T]]):
 
     async def __aenter__(self) -> Self:
         await self._changes.__aenter__()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+class AsyncItemBatches(AsyncIterator[ChangeBatch[ItemChange[T]]]):
+    """The batches of a collection's feed. An invalid value stops the feed, so that its batch cannot be skipped."""
+
+    def __init__(self, batches: AsyncChanges[ChangeBatch[Change]], decode: ChangeDecoder[T]) -> None:
+        self._batches, self._decode = batches, decode
+
+    async def __anext__(self) -> ChangeBatch[ItemChange[T]]:
+        batch = await anext(self._batches)
+        try:
+            return self._decode.batch(batch)
+        except BaseException:
+            await self.aclose()
+            raise
+
+    async def aclose(self) -> None:
+        """Stop the feed."""
+        await self._batches.aclose()
+
+    async def __aenter__(self) -> Self:
+        await self._batches.__aenter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -1,4 +1,4 @@
-"""The iterator that the asyncio client's ``watch`` returns."""
+"""The iterator that the asyncio client's ``watch`` and ``changes`` return."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from contextlib import suppress
 from types import TracebackType
 from typing import NoReturn, Self
 
-from kvbus.client.api.watch import Change, Watch
+from kvbus.client.api.watch import Event, Watch
 
 
-class AsyncChanges(AsyncGenerator[Change, None]):
-    """The changes of one watch. The watch stops when you close this iterator or drop the last reference to it.
+class AsyncChanges(AsyncGenerator[Event, None]):
+    """The changes of one watch or feed, which stops when you close this iterator or drop the last reference to it.
 
     The iterator is also an asynchronous context manager, which waits until the watch has started and closes it on exit.
     Cancelling a task that waits for a change does not stop the watch.
     """
 
-    def __init__(self, watch: Watch, start: Callable[[Watch], None]) -> None:
+    def __init__(self, watch: Watch[Event], start: Callable[[Watch[Event]], None]) -> None:
         self.state = watch
         self._start = start
         self._is_submitted = False
@@ -29,7 +29,7 @@ class AsyncChanges(AsyncGenerator[Change, None]):
             self._start(self.state)
             self._is_submitted = True
 
-    async def asend(self, value: None, /) -> Change:
+    async def asend(self, value: None, /) -> Event:
         """Wait for the next change and return it, as ``anext`` does."""
         watch = self.state
         while (change := watch.pop_change()) is None:

@@ -24,7 +24,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import islice
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.member_id import MemberId
@@ -33,7 +33,7 @@ from kvbus.client.api.options import NO_OPTIONS, Options, RequestParams, resolve
 from kvbus.client.api.requests import OperationFactory
 from kvbus.client.replies import CollectionGet, Fields, GetReply, HoldsCollection, Outcome
 from kvbus.core.placement.ring import partition_shift
-from kvbus.core.placement.tags import key_partition
+from kvbus.core.placement.tags import key_partition, prefix_partition
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import ClientError, Internal
 
@@ -50,8 +50,8 @@ _REREAD_SECONDS = 2.0
 ALL_REPLICAS = ("cl", "all")
 """The option of a read that must reach every replica. The failure of such a read does not end the polling of a node."""
 _ALL_REPLICAS_DEADLINE_MS = 1000
-_LONGEST_WAIT_SECONDS = 3.0
-_POLL_MARGIN_MS = 5000
+LONGEST_WAIT_SECONDS = 3.0
+POLL_MARGIN_MS = 5000
 """The time by which a long poll's timeout exceeds its wait.
 
 The timeout detects a machine that failed without closing the connection.
@@ -112,7 +112,23 @@ def _value_count(reply: GetReply) -> int:
     return 1 if isinstance(reply, CollectionGet) else len(reply.values)
 
 
-class Watch:
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Event = typing_extensions.TypeVar("Event", default=Change)
+else:
+    Event = TypeVar("Event")
+
+
+class Poller(Protocol):
+    """The logic that polls one node. See :class:`NodeWatch`."""
+
+    current_at: float
+
+    def steps(self, beat_seconds: float) -> Steps: ...
+
+
+class Watch(Generic[Event]):
     """One call of ``watch``: its arguments and the changes that the caller has not read yet.
 
     The state machine adds changes, and the caller's iterator takes them. The iterator's methods need no lock.
@@ -126,6 +142,9 @@ class Watch:
         is_over: Whether the watch was closed or has failed.
         listeners: The functions to call when the watch may have become readable.
     """
+
+    max_unread = 1000
+    """The number of unread changes at which the watch pauses. The request in flight to each node may add more."""
 
     def __init__(
         self,
@@ -144,12 +163,18 @@ class Watch:
         self.prefix = to_bytes(prefix, "prefix")
         self.is_initial, self.beat_seconds = initial, beat_s
         self.waits_for_cluster = waits_for_cluster
-        self.changes: deque[Change] = deque()
+        self.changes: deque[Event] = deque()
         self.has_started = self.has_caught_up = self.must_catch_up = self.is_over = False
         self.age_seconds = inf
         self.listeners: list[Callable[[], object]] = []
         self._error: ClientError | None = None
         self._process = os.getpid()
+
+    def poller(
+        self, state: WatchState, source: Source, topology: Fields, clock: Callable[[], float], *, is_resumed: bool
+    ) -> Poller:
+        """Return the logic that polls one node. ``is_resumed`` means that the initial values have been read before."""
+        return NodeWatch(state, source, Operation, clock, delivers_initial=self.is_initial or is_resumed)
 
     def is_readable(self) -> bool:
         """Return whether the iterator can proceed without waiting."""
@@ -163,7 +188,7 @@ class Watch:
         """Return whether the watch fails if the cluster stays unavailable."""
         return not (self.waits_for_cluster or (self.has_caught_up if self.must_catch_up else self.has_started))
 
-    def pop_change(self) -> Change | None:
+    def pop_change(self) -> Event | None:
         """Remove and return the oldest unread change, or return None if there is none.
 
         Raises:
@@ -184,7 +209,7 @@ class Watch:
         if error is not None:
             raise error
 
-    def add_heartbeat(self) -> None:
+    def add_heartbeat(self: Watch[Change]) -> None:
         """Add a heartbeat, unless the newest unread change is one."""
         self.has_caught_up = True
         try:
@@ -226,14 +251,21 @@ def placement_of(topology: Fields, keyspace: str) -> str:
     return cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
 
 
+def needed_partitions(topology: Fields, keyspace: str, prefix: bytes) -> Sequence[int]:
+    """Return the partitions in which a keyspace can have keys that start with ``prefix``."""
+    count = len(cast("Sequence[object]", topology["owners"]))
+    only = prefix_partition(keyspace, placement_of(topology, keyspace), prefix, partition_shift(count))
+    return range(count) if only is None else (only,)
+
+
 def replica_rows(topology: Fields, keyspace: str) -> list[Sequence[int]]:
     """Return the nodes that store each partition of a keyspace."""
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
-    size = _group_size(topology, keyspace)
+    size = group_size(topology, keyspace)
     return [owners[partition - partition % size] for partition in range(len(owners))]
 
 
-def _group_size(topology: Fields, keyspace: str) -> int:
+def group_size(topology: Fields, keyspace: str) -> int:
     """Return the number of partitions in one Raft group, which all have the owners of the first one."""
     partitions = len(cast("Sequence[object]", topology["owners"]))
     return partitions // cast("Mapping[str, int]", topology.get("raft_groups") or {}).get(keyspace, partitions)
@@ -252,7 +284,7 @@ def choose_sources(
     nodes = cast("Sequence[Mapping[str, Any]]", topology["nodes"])
     owners = cast("Sequence[Sequence[int]]", topology["owners"])
     groups = cast("Mapping[str, int]", topology.get("raft_groups") or {})
-    group_size = _group_size(topology, keyspace)
+    size = group_size(topology, keyspace)
     # ``raft_groups`` is absent if each partition has a group of its own.
     uses_raft = keyspace in groups or keyspace in cast("Sequence[str]", topology.get("raft_keyspaces") or ())
     leaders = cast("Sequence[int | None]", topology.get("leaders") or ()) if uses_raft else ()
@@ -261,7 +293,7 @@ def choose_sources(
     moving = cast("Sequence[tuple[int, int | None, int]]", topology.get("moving", ()))
     moving_replicas = {(partition, node) for partition, *ends in moving for node in ends}
     for partition in uncovered:
-        first = partition - partition % group_size
+        first = partition - partition % size
         usable = [node for node in owners[first] if nodes[node].get("client") not in avoided]
         stable = [node for node in usable if (first, node) not in moving_replicas] or usable or owners[first]
         leader = leaders[first] if leaders else None
@@ -442,7 +474,7 @@ class NodeWatch:
                 # After a long resynchronization, the first poll confirms at once that nothing was missed.
                 confirm_at = min(quiet_since, self.current_at + beat_seconds) + beat_seconds
                 until = min([confirm_at, *(at for at, _ in self._rereads[:1])])
-                wait = 0.0 if self._backlog else min(max(0.0, until - self._clock()), _LONGEST_WAIT_SECONDS)
+                wait = 0.0 if self._backlog else min(max(0.0, until - self._clock()), LONGEST_WAIT_SECONDS)
                 sent_at = self._clock()
                 position, is_full = yield from self._poll(position, int(wait * 1000))
                 # The reply may have waited for a client that was not running.
@@ -513,7 +545,7 @@ class NodeWatch:
         self, name: str, value: object, wait_ms: int = 0
     ) -> Generator[Sequence[Operation], Sequence[Outcome], Fields]:
         state, fields = self._state, (("prefix", self._state.prefix), ("partitions", self._source.partitions))
-        options = {"deadline_ms": wait_ms + _POLL_MARGIN_MS if name == "position" else state.params.deadline_ms}
+        options = {"deadline_ms": wait_ms + POLL_MARGIN_MS if name == "position" else state.params.deadline_ms}
         request_fields = cast("Options", ((name, value), ("wait_ms", wait_ms), *fields))
         if self._source.placement != "keys":
             request_fields += (("placement", self._source.placement),)

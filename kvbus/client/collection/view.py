@@ -7,6 +7,7 @@ from logging import getLogger
 from operator import methodcaller
 from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
+from kvbus.client.api.feed import ChangeBatch
 from kvbus.client.api.options import TRANSACT_OPTIONS, RequestParams, resolve_params
 from kvbus.client.api.transactions import AsyncTransaction, Transaction
 from kvbus.client.api.watch import Change
@@ -162,7 +163,7 @@ class View(Generic[T]):
 
 
 class ChangeDecoder(Generic[T]):
-    """Converts the changes of a watch on ``parts``."""
+    """Converts the changes of a watch or a feed on ``parts``."""
 
     def __init__(self, view: View[T], parts: tuple[Part, ...], on_invalid: OnInvalid) -> None:
         self.view, self.prefix, self.skips = view, view.keys.prefix_of(parts), skips_invalid(on_invalid)
@@ -178,6 +179,9 @@ class ChangeDecoder(Generic[T]):
         except InvalidValue as error:
             skip_or_raise(error, self.skips)
             return None
+
+    def batch(self, batch: ChangeBatch[Change]) -> ChangeBatch[ItemChange[T]]:
+        return ChangeBatch([item for item in map(self, batch.changes) if item is not None], batch.cursor)
 
     def value(self, key: Key, change: Change) -> T | None:
         # A set or a map has no values, and is reported like a value that is not JSON.

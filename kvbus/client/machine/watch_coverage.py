@@ -10,10 +10,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple, cast
 
-from kvbus.client.api.watch import Watch, placement_of, replica_rows
+from kvbus.client.api.watch import Watch, needed_partitions, replica_rows
 from kvbus.client.replies import Fields
-from kvbus.core.placement.ring import partition_shift
-from kvbus.core.placement.tags import prefix_partition
 from kvbus.errors import ClientError
 
 
@@ -51,9 +49,7 @@ class Coverage:
     def unfollowed(self, topology: Fields, followed: Collection[int]) -> dict[Condition, list[int]]:
         """Return the partitions that need a feed, divided into those that may share one."""
         rows = replica_rows(topology, self._keyspace)
-        placement = placement_of(topology, self._keyspace)
-        only = prefix_partition(self._keyspace, placement, self._prefix, partition_shift(len(rows)))
-        needed = range(len(rows)) if only is None else (only,)
+        needed = needed_partitions(topology, self._keyspace, self._prefix)
         self._current_at = {partition: self._current_at.get(partition, -inf) for partition in needed}
         is_up = [node.get("status") == "up" for node in cast("Sequence[Mapping[str, Any]]", topology["nodes"])]
         missing: dict[Condition, list[int]] = {}

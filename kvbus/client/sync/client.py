@@ -10,14 +10,15 @@ from pathlib import Path
 from random import getrandbits, random
 from threading import Thread, get_ident
 from time import monotonic, sleep
-from typing import Self
+from typing import Any, Self
 
+from kvbus.client.api.feed import ChangeBatch, ChangeFeed
 from kvbus.client.api.lease import lock_settings
 from kvbus.client.api.member_id import ANY_MEMBER, Expected
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import default_params
 from kvbus.client.api.requests import Text
-from kvbus.client.api.watch import Watch
+from kvbus.client.api.watch import Change, Watch
 from kvbus.client.machine.retrying_machine import new_machine
 from kvbus.client.machine.timeouts import unknown_outcome
 from kvbus.client.naming import new_client_name
@@ -188,6 +189,37 @@ class Client(BlockingOperations):
         watch.raise_error()
         return changes
 
+    def changes(
+        self, prefix: Text = b"", after: bytes | None = None, *, keyspace: str | None = None
+    ) -> Changes[ChangeBatch[Change]]:
+        """Follow every change of the keys that start with ``prefix``, in a CP keyspace that has ``history_ms``.
+
+        A consumer that stores each batch atomically with its cursor receives every committed change exactly once,
+        including deletions and expiries. While nothing changes, empty batches advance the cursor every few seconds.
+        While nodes are unreachable, the feed logs a warning and keeps trying.
+
+        Args:
+            prefix: The key prefix. The default matches all keys.
+            after: The cursor of the last batch that was processed. With None, the first batch is empty and has a
+                current cursor. Scan the prefix after that batch, and then apply the following ones.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            An iterator over the batches. Any thread may call its ``close`` method.
+
+        Raises:
+            HistoryLost: A change after the cursor may be missing. The iterator can raise this error too.
+            BadRequest: The cursor is malformed, or belongs to another prefix.
+            Unsupported: The keyspace has no history.
+            ClientError: No node is reachable, or this client is not allowed to read the keyspace.
+        """
+        feed = ChangeFeed(self._defaults, prefix, keyspace, after)
+        batches = Changes(feed, self._wait_until)
+        self._wait_until(feed.is_start_decided, feed)
+        if not feed.changes:
+            feed.raise_error()
+        return batches
+
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
     ) -> Lock:
@@ -281,11 +313,16 @@ class Client(BlockingOperations):
                     self._machine.submit(operation)
         shared_poller.changer = get_ident()
 
-    def _wait_until(self, condition: Callable[[], bool], new_watch: Watch | None = None) -> None:
+    def _wait_until(self, condition: Callable[[], bool], new_watch: Watch[Any] | None = None) -> None:
         """Start ``new_watch`` if it is given, and poll the network until ``condition`` holds."""
-        self._run((), ConditionCall(condition), new_watch)
+        if self._simulation is None:
+            self._run((), ConditionCall(condition), new_watch)
+        else:
+            self._simulation.wait_until(condition, new_watch)
 
-    def _run(self, operations: Sequence[Operation], call: Call | None = None, new_watch: Watch | None = None) -> None:
+    def _run(
+        self, operations: Sequence[Operation], call: Call | None = None, new_watch: Watch[Any] | None = None
+    ) -> None:
         """Submit the operations and wait for their outcomes. Only one of the waiting threads polls the network."""
         if self._simulation is not None:
             self._simulation.run(operations)
@@ -324,7 +361,7 @@ class Client(BlockingOperations):
             call.has_ended = True
             shared_poller.leave()
 
-    def _start_call(self, shared_poller: SharedPoller, call: Call, new_watch: Watch | None, process: int) -> None:
+    def _start_call(self, shared_poller: SharedPoller, call: Call, new_watch: Watch[Any] | None, process: int) -> None:
         with shared_poller.lock:
             if process != self._process:
                 # After a fork, the existing connections belong to the parent.

@@ -1,4 +1,4 @@
-"""The iterator that the blocking client's ``watch`` returns."""
+"""The iterator that the blocking client's ``watch`` and ``changes`` return."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import NoReturn, Self
 
-from kvbus.client.api.watch import Change, Watch
+from kvbus.client.api.watch import Event, Watch
 
 
-class Changes(Generator[Change, None, None]):
-    """The changes of one watch. The watch stops when you close this iterator or drop the last reference to it.
+class Changes(Generator[Event, None, None]):
+    """The changes of one watch or feed, which stops when you close this iterator or drop the last reference to it.
 
     The iterator is also a context manager, which closes it on exit.
     """
 
-    def __init__(self, watch: Watch, wait_until: Callable[[Callable[[], bool]], None]) -> None:
+    def __init__(self, watch: Watch[Event], wait_until: Callable[[Callable[[], bool]], None]) -> None:
         self.state = watch
         self._wait_until = wait_until
 
-    def send(self, value: None, /) -> Change:
+    def send(self, value: None, /) -> Event:
         """Wait for the next change and return it, as ``next`` does."""
         watch = self.state
         while (change := watch.pop_change()) is None:

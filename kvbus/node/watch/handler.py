@@ -32,9 +32,11 @@ from kvbus.errors import (
     UnknownKeyspace,
     Unsupported,
 )
+from kvbus.node.watch.feed import FeedRequest
 from kvbus.node.watch.waiting import PartitionPrefixes, WaitingWatches, Watch, partition_mask
 from kvbus.ports.background_sync import BackgroundSync
 from kvbus.ports.engine import Engine
+from kvbus.ports.mode import Mode
 from kvbus.store.disk_reserve import WriteKind, reserve_of
 
 _MOVED = "this node has no replica of some of these partitions; refresh the topology and try an owner"
@@ -68,6 +70,7 @@ class WatchHandler:
         topology: Topology,
         keyspaces: Mapping[str, Keyspace],
         operations: Mapping[str, Container[str]],
+        modes: Mapping[str, Mode],
         engine: Engine,
         changes: ChangeLog,
         leaders: Callable[[Keyspace], Mapping[int, NodeIndex] | None],
@@ -78,6 +81,7 @@ class WatchHandler:
         self._topology = topology
         self._keyspaces = keyspaces
         self._operations = operations
+        self._modes = modes
         self._engine = engine
         self._change_log = changes
         self._leaders = leaders
@@ -124,6 +128,11 @@ class WatchHandler:
         if is_new and self._topology.state.was_switched(keyspace.name):
             self._switched_at[keyspace.name] = keyspace.generation, self._change_log.last
         position, deadline_ms = fields.get("position"), cast("int", fields.get("deadline_ms") or DEFAULT_DEADLINE_MS)
+        feed = None
+        if "after" in fields:
+            group_ids = [self._topology.raft_group_of[partition] for partition in partitions]
+            feed = FeedRequest(fields, keyspace, self._modes[keyspace.mode], group_ids)
+            position = self._position(self._change_log.last)
         if position is None:
             if leaderless := partition_mask(partitions) & self._leaderless(keyspace):
                 raise _no_leader(leaderless)
@@ -147,7 +156,15 @@ class WatchHandler:
             raise _switched(keyspace.name)
         needs_leader = self._capabilities[keyspace.mode].uses_raft_groups
         watch = Watch(
-            next(self._ids), request.call, keyspace, partition_prefixes, prefix, sequence, now + seconds, needs_leader
+            next(self._ids),
+            request.call,
+            keyspace,
+            partition_prefixes,
+            prefix,
+            sequence,
+            now + seconds,
+            needs_leader,
+            feed,
         )
         if not self._answer(watch, now, out):
             self._waiting.add(watch)
@@ -247,6 +264,8 @@ class WatchHandler:
 
         If the change log no longer reaches back to the watch's position, the reply is ``lost``.
         """
+        if watch.feed is not None:
+            return self._answer_feed(watch, watch.feed, now, out)
         changes = self._change_log.since(
             watch.sequence, watch.partition_prefixes, ENGINE_HEAD_BYTES, watch.prefix, _PAGE_KEYS
         )
@@ -264,6 +283,21 @@ class WatchHandler:
             {"lost": True} if changes is None else {"keys": changes[0], "position": self._position(changes[1])}
         )
         out.reply(watch.call)
+        return True
+
+    def _answer_feed(self, watch: Watch, feed: FeedRequest, now: float, out: Effects) -> bool:
+        try:
+            page = feed.read(self._keyspaces[watch.keyspace.name], watch.prefix)
+            if not (page.keys or page.is_full):
+                if now < watch.deadline:
+                    return False
+                if leaderless := watch.partition_prefixes.partitions & self._leaderless(watch.keyspace):
+                    raise _no_leader(leaderless)
+        except ClientError as error:
+            out.fail(watch.call, error)
+        else:
+            watch.call.fields = feed.reply(page)
+            out.reply(watch.call)
         return True
 
     def _partitions(self, keyspace: Keyspace, requested: object) -> Sequence[int]:

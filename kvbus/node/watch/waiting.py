@@ -14,6 +14,7 @@ from heapq import heapify, heappop, heappush
 from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace
 from kvbus.core.request import Call
 from kvbus.errors import Overloaded
+from kvbus.node.watch.feed import FeedRequest
 
 _MAX_WATCHES = 32_768
 _MAX_WATCHES_PER_CLIENT = 8192
@@ -51,7 +52,8 @@ class PartitionPrefixes:
 class Watch:
     """A request for the changes after the sequence number ``sequence`` in the node's change log.
 
-    The request times out at ``deadline`` (monotonic seconds). ``id`` increases in the order of arrival.
+    The request times out at ``deadline`` (monotonic seconds). ``id`` increases in the order of arrival. If the
+    request belongs to a change feed, the change log only wakes it, and ``feed`` provides the changes.
     """
 
     id: int
@@ -62,6 +64,7 @@ class Watch:
     sequence: int
     deadline: float
     needs_leader: bool = False
+    feed: FeedRequest | None = None
 
 
 class WaitingWatches:

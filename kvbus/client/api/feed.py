@@ -1,0 +1,154 @@
+"""The logic of ``changes``: a watch that carries a position for each Raft group. It uses no socket or clock.
+
+A *cursor* holds all positions, and the *origin* for which they are valid: the keyspace's number and its ``rev_base``.
+Source: PROTOCOL.md, "Change feeds".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+from struct import Struct, iter_unpack, pack
+from typing import Any, Generic, NamedTuple, TypeVar, cast
+from zlib import crc32
+
+from kvbus.client.api import requests
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.options import Options, RequestParams
+from kvbus.client.api.watch import (
+    LONGEST_WAIT_SECONDS,
+    POLL_MARGIN_MS,
+    Change,
+    Source,
+    Steps,
+    Watch,
+    WatchState,
+    group_size,
+    needed_partitions,
+)
+from kvbus.client.replies import Fields
+from kvbus.core.history import history_lost
+from kvbus.errors import BadRequest, Unsupported
+
+C = TypeVar("C")
+_VERSION = 1
+_HEAD = Struct(">BIQI")
+"""The start of a cursor: its version, its origin and the CRC-32 of the prefix. The positions and a CRC-32 follow."""
+_POSITION_BYTES, _CHECKSUM_BYTES = 8, 4
+
+
+class ChangeBatch(NamedTuple, Generic[C]):
+    """The next changes of a feed. A transaction is never split between batches.
+
+    Attributes:
+        changes: The changes. Those of one key or hash tag are in commit order. The list may be empty.
+        cursor: The position after these changes. Store it atomically with their effects, and pass it as ``after``.
+    """
+
+    changes: list[C]
+    cursor: bytes
+
+
+class ChangeFeed(Watch[ChangeBatch[Change]]):
+    """One call of ``changes``.
+
+    Raises:
+        BadRequest: The cursor ``after`` is malformed, or belongs to another prefix.
+    """
+
+    max_unread = 16
+
+    def __init__(self, defaults: RequestParams, prefix: object, keyspace: object, after: object) -> None:
+        super().__init__(defaults, prefix, keyspace, initial=after is not None, beat_s=LONGEST_WAIT_SECONDS)
+        self._origin, self._saved = (None, []) if after is None else _decode_cursor(after, self.prefix)
+        # Each group's position after the newest batch. It is None until a node has reported the current one.
+        self._positions: dict[int, int | None] = {}
+
+    def poller(
+        self, state: WatchState, source: Source, topology: Fields, clock: Callable[[], float], *, is_resumed: bool
+    ) -> NodeFeed:
+        """Return the logic that polls one node."""
+        size = group_size(topology, self.params.keyspace)
+        if not self._positions:
+            groups = sorted(
+                {each - each % size for each in needed_partitions(topology, self.params.keyspace, self.prefix)}
+            )
+            if self._saved and len(self._saved) != len(groups):
+                self.fail(history_lost("replaced"))
+            self._positions = dict.fromkeys(groups) | dict(zip(groups, self._saved, strict=False))
+        return NodeFeed(self, source, sorted({each - each % size for each in source.partitions}), clock)
+
+    def resume_fields(self, groups: list[int]) -> dict[str, object]:
+        """Return the fields of a request for the changes of ``groups`` that no batch has yet."""
+        after = tuple((group, position) for group in groups if (position := self._positions.get(group)) is not None)
+        return {"after": after} if self._origin is None else {"after": after, "origin": self._origin}
+
+    def add_reply(self, reply: Mapping[str, Any]) -> None:
+        """Advance the positions, and add a batch if all of them are known.
+
+        The first batch of a feed without a cursor has no changes, because the caller's scan finds their effects.
+        """
+        self._origin, changes = self._origin or tuple(reply["origin"]), list[Change]()
+        if tuple(reply["origin"]) != self._origin:
+            # Two nodes have answered first requests with different topologies. The next request settles that.
+            return
+        if None not in self._positions.values():
+            rows = zip(reply["keys"], reply["values"], reply["revs"], strict=True)
+            changes = [Change(key, [] if value is None else [value], None, rev) for key, value, rev in rows]
+        positions, batches = self._positions | dict(reply["after"]), list[ChangeBatch[Change]]()
+        if None not in positions.values():
+            body = _HEAD.pack(_VERSION, *self._origin, crc32(self.prefix)) + pack(
+                f">{len(positions)}Q", *positions.values()
+            )
+            batches.append(ChangeBatch(changes, body + crc32(body).to_bytes(_CHECKSUM_BYTES)))
+        # These statements contain no call, so a signal handler cannot raise between them.
+        self._positions = positions
+        self.changes += batches
+
+
+class NodeFeed:
+    """Polls one node for the changes of some Raft groups.
+
+    Attributes:
+        current_at: The time at which the latest answered request was sent, or minus infinity.
+    """
+
+    def __init__(self, feed: ChangeFeed, source: Source, groups: list[int], clock: Callable[[], float]) -> None:
+        self._feed, self._source, self._groups, self._clock = feed, source, groups, clock
+        self.current_at = -inf
+
+    def steps(self, beat_seconds: float) -> Steps:
+        """Yield the long polls, forever. The first one does not wait.
+
+        Raises:
+            ClientError: The node can no longer serve the feed.
+        """
+        feed, source, wait_ms = self._feed, self._source, 0
+        fixed = {"prefix": feed.prefix, "partitions": source.partitions, "placement": source.placement}
+        while True:
+            resume, sent_at = feed.resume_fields(self._groups), self._clock()
+            fields = cast("Options", tuple({**resume, **fixed, "wait_ms": wait_ms}.items()))
+            options = {"deadline_ms": wait_ms + POLL_MARGIN_MS}
+            try:
+                (reply,) = yield [requests.node_request(Operation, feed.params, "watch", fields, options)]
+            except BadRequest as error:
+                raise Unsupported(f"{source.member.name} has no change feeds ({error}); upgrade kvbus there") from error
+            feed.add_reply(cast("Fields", reply))
+            if feed.resume_fields(self._groups)["after"]:
+                self.current_at, wait_ms = sent_at, int(beat_seconds * 1000)
+
+
+def _decode_cursor(cursor: object, prefix: bytes) -> tuple[tuple[int, ...], list[int]]:
+    """Return the origin and the positions in a cursor."""
+    if not isinstance(cursor, bytes | bytearray | memoryview):
+        raise TypeError(f"after must be the bytes of a batch's cursor, or None, not {type(cursor).__name__}")
+    body, checksum = bytes(cursor[:-_CHECKSUM_BYTES]), int.from_bytes(cursor[-_CHECKSUM_BYTES:])
+    is_complete = len(body) > _HEAD.size and not (len(body) - _HEAD.size) % _POSITION_BYTES
+    if not is_complete or body[0] != _VERSION or crc32(body) != checksum:
+        raise BadRequest("the cursor is malformed; pass the unchanged cursor of a batch, or start without one")
+    _, space, rev_base, prefix_hash = _HEAD.unpack_from(body)
+    if prefix_hash != crc32(prefix):
+        raise BadRequest(
+            "the cursor belongs to a feed with another prefix; pass that prefix, or start without a cursor"
+        )
+    return (space, rev_base), [position for (position,) in iter_unpack(">Q", body[_HEAD.size :])]

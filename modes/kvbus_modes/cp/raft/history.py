@@ -1,0 +1,304 @@
+"""The history of a keyspace: one hidden record for each log entry that has changed its keys.
+
+The Raft log cannot serve a change feed, because it is trimmed within seconds and does not show which conditions held.
+Each replica therefore stores an entry's effects in the same atomic batch as the data. The records follow the receipts
+of the group's first partition, so snapshots and moves carry them.
+
+A *marker* precedes the records. Replicas record while it has a start time, and only log entries write it. All replicas
+therefore start and stop at the same entry, although they learn of the setting ``history_ms`` at different moments.
+
+Source: FORMATS.md, "History records".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from struct import Struct
+from typing import NamedTuple
+
+from kvbus.consensus.group import Group, Role
+from kvbus.consensus.log import GroupLog
+from kvbus.core.backup.marker import MARKER_KEY as RESTORE_MARKER_KEY
+from kvbus.core.history import HISTORY_MS, HistoryPage, HistorySize, Positions, history_lost
+from kvbus.core.keyspace import ENGINE_HEAD_BYTES, Keyspace, partition_of_key, space_of_key
+from kvbus.errors import Corrupt, CorruptionError, NoQuorum
+from kvbus.ports.mode import ModeContext
+from kvbus.store.engine_ranges import iterate
+from kvbus_modes.cp.raft.entries import REVISION_BYTES, Applied, Change, apply, decode, is_touch, read_record, time_of
+from kvbus_modes.cp.raft.group_store import GroupStore
+
+_INDEX = Struct(">Q")
+_MARKER = Struct("<QQQ")
+_RECORD_HEAD = Struct("<QQ")
+"""The index of the entry, and the size of all records up to this one. The changes follow as a log entry."""
+_TAG_BITS = 20
+"""A position is a log index, followed by this many low bits of the history's start time."""
+_TAG_MASK = (1 << _TAG_BITS) - 1
+_PAGE_BYTES, _RECORD_COST_BYTES = 1 << 20, 512
+"""A page ends at this size. Each record counts with further bytes, which bounds the time for many small ones."""
+
+
+class Marker(NamedTuple):
+    """The state of one keyspace's history in one Raft group.
+
+    Attributes:
+        started_ms: The start time, which identifies the history. It is 0 after the history has ended.
+        floor: The index of the newest record that has been removed.
+        removed_bytes: The size of all removed records.
+    """
+
+    started_ms: int = 0
+    floor: int = 0
+    removed_bytes: int = 0
+
+    def encode(self) -> bytes:
+        return _MARKER.pack(*self)
+
+
+class Record(NamedTuple):
+    """The changes that the entry at ``log_index`` has made, and the size of all records up to this one."""
+
+    key: bytes
+    log_index: int
+    total_bytes: int
+    entry: bytes
+
+
+@dataclass(slots=True)
+class _State:
+    """A marker, and the ``log_index`` and ``total_bytes`` of the newest record that has been written after it."""
+
+    marker: Marker
+    last_index: int
+    total_bytes: int
+
+
+_States = dict[bytes, _State | None]
+"""The state of each history that a group can have, by the key of its marker. It is None if there is no marker."""
+
+
+class Histories:
+    """Records and reads the histories of this node's replicas. ``on_corrupt`` receives the id of a corrupt group."""
+
+    def __init__(
+        self, context: ModeContext, groups: Mapping[int, Group], store: GroupStore, on_corrupt: Callable[[int], object]
+    ) -> None:
+        self._context, self._engine = context, context.engine
+        self._groups, self._store, self._on_corrupt = groups, store, on_corrupt
+        # The states of each group, after the log and the applied index for which they are valid.
+        self._cache: dict[int, tuple[GroupLog, int, _States]] = {}
+
+    def forget(self) -> None:
+        """Read the markers again, because the keyspaces have changed or a write was rolled back."""
+        self._cache.clear()
+
+    def apply(self, group_id: int, log: GroupLog, last: int) -> Applied:
+        """Compute the effects of a log's entries up to index ``last``, including their records in the histories."""
+        first, states = log.applied_index + 1, self._states(group_id, log)
+        entries = log.entries(first, last)
+        applied = None if any(states.values()) else apply(entries, first, self._engine.multi_get)
+        if applied is None or not applied.records.keys().isdisjoint(states):
+            # The states change before the records are stored, and an error may come in between.
+            del self._cache[group_id]
+            applied = self._apply_and_record(entries, first, states)
+        self._cache[group_id] = log, last, states
+        return applied
+
+    def _apply_and_record(self, entries: Sequence[bytes], first: int, states: _States) -> Applied:
+        result = Applied({}, [])
+        records, has_expiries = result.records, False
+
+        def current(keys: Sequence[bytes]) -> list[bytes | None]:
+            return [records.get(key, each) for key, each in zip(keys, self._engine.multi_get(keys), strict=True)]
+
+        for index, entry in enumerate(entries, first):
+            applied = apply([entry], index, current)
+            for key, state in states.items():
+                if (
+                    state
+                    and state.marker.started_ms
+                    and (changes := self._changes(key, entry, index, applied, current))
+                ):
+                    state.last_index = index
+                    state.total_bytes += len(key) + _INDEX.size + _RECORD_HEAD.size + len(changes)
+                    records[key + _INDEX.pack(index)] = _RECORD_HEAD.pack(index, state.total_bytes) + changes
+                if key in applied.records:
+                    if (marker := _marker(applied.records[key])) is None or state is None:
+                        states[key] = marker and _State(marker, marker.floor, marker.removed_bytes)
+                    else:
+                        state.marker = marker
+            records.update(applied.records)
+            result.outcomes.extend(applied.outcomes)
+            has_expiries |= applied.has_expiries
+        return Applied(records, result.outcomes, has_expiries)
+
+    def _changes(
+        self,
+        marker_key: bytes,
+        entry: bytes,
+        index: int,
+        applied: Applied,
+        previous: Callable[[Sequence[bytes]], Sequence[bytes | None]],
+    ) -> bytes | None:
+        """Return an entry with the changes that ``entry`` has made in one keyspace, or None if there are none."""
+        records = applied.records
+        # The keyspace's user keys sort between these bounds, and its receipts and its history follow them.
+        low, high = marker_key[:4], marker_key[:4] + b"\x80"
+        if not records or (highest := max(records)) < low or (lowest := min(records)) >= high:
+            return None
+        (outcomes,) = applied.outcomes
+        is_whole = low <= lowest and highest < high and outcomes.count(index) == len(outcomes)
+        if is_whole and all(records.values()) and not is_touch(entry):
+            return entry
+        is_receipt = self._store.receipt_keys.is_receipt
+        own = {key: record for key, record in records.items() if low <= key < high and not is_receipt(key)}
+        # Whether ``apply`` removes an absent key depends on earlier power cuts, which differ between replicas.
+        removed = [key for key, record in own.items() if not record]
+        existed = dict(zip(removed, previous(removed), strict=True)) if removed else {}
+        changes: dict[bytes, bytes | None] = {}
+        for key, record in own.items():
+            revision, values = read_record(record, 0)
+            if revision == index or existed.get(key):
+                changes[key] = values[0] if values else None
+        return (
+            Change([*changes], [*changes.values()], [None] * len(changes), time_of(entry)).encode() if changes else None
+        )
+
+    def markers(self, group: Group) -> dict[bytes, Marker | None]:
+        """Return the marker of each history that a group can have, by its key.
+
+        Raises:
+            CorruptionError: A marker is corrupt.
+        """
+        return {key: state and state.marker for key, state in self._states(group.group_id, group.log).items()}
+
+    def records(self, marker_key: bytes, after: int) -> Iterator[Record]:
+        """Yield the records of a history that follow the log index ``after``.
+
+        Raises:
+            CorruptionError: A record is corrupt.
+        """
+        for key, record in iterate(self._engine, marker_key + _INDEX.pack(after + 1), marker_key + b"\xff"):
+            if record:
+                yield Record(key, *_RECORD_HEAD.unpack_from(record), record[_RECORD_HEAD.size :])
+
+    def read(self, keyspace: Keyspace, positions: Positions, prefix: bytes) -> HistoryPage:
+        """See :meth:`kvbus.core.history.KeepsHistory.read_history`."""
+        page, group_ids, room_bytes = HistoryPage(), [*positions], _PAGE_BYTES
+        # Each page begins with another group, so that a busy group cannot starve the others.
+        first = hash(tuple(filter(None, positions.values()))) % len(group_ids)
+        for group_id in group_ids[first:] + group_ids[:first]:
+            try:
+                room_bytes = self._read_group(keyspace, group_id, positions, prefix, page, room_bytes)
+            except CorruptionError as error:
+                self._on_corrupt(group_id)
+                raise Corrupt(f"this node's history is corrupt ({error}); try another node") from error
+        return page
+
+    def _read_group(
+        self, keyspace: Keyspace, group_id: int, positions: Positions, prefix: bytes, page: HistoryPage, room_bytes: int
+    ) -> int:
+        """Add one group's changes to ``page``, and return the room that is left."""
+        if (group := self._readable(group_id)) is None:
+            raise NoQuorum("this node's replica is being rebuilt; try another node")
+        key = self._marker_key(keyspace.engine_head(group_id))
+        state = key and self._states(group_id, group.log).get(key)
+        index, tag = _check_position(group, state.marker if state else Marker(), positions[group_id])
+        assert state, "a position is valid only in a history that has started"
+        end = max(index, group.log.applied_index)
+        for record in self.records(key, index) if index < state.last_index else ():
+            if room_bytes < min(len(record.entry), _PAGE_BYTES):
+                page.is_full, end = True, index
+                break
+            room_bytes -= len(record.entry) + _RECORD_COST_BYTES
+            index, change = record.log_index, decode(record.entry)
+            for engine_key, value in zip(change.keys, change.values, strict=True):
+                if (user_key := engine_key[ENGINE_HEAD_BYTES:]).startswith(prefix) and user_key != RESTORE_MARKER_KEY:
+                    page.keys.append(user_key)
+                    page.values.append(value)
+            page.revs += [keyspace.rev_base + index] * (len(page.keys) - len(page.revs))
+        positions[group_id] = end << _TAG_BITS | tag
+        return room_bytes
+
+    def sizes(self, wall_ms: int) -> dict[str, HistorySize]:
+        """See :meth:`kvbus.core.history.KeepsHistory.history_sizes`."""
+        keyspaces = self._context.keyspaces.values()
+        names = {each.space: each.name for each in keyspaces}
+        sizes = {each.name: HistorySize(0, 0) for each in keyspaces if each.history_ms}
+        for group in filter(None, map(self._readable, self._groups)):
+            # The reads that need a corrupt record report it.
+            with suppress(CorruptionError):
+                for key, state in self._states(group.group_id, group.log).items():
+                    name = names.get(space_of_key(key))
+                    if name and state and (oldest := next(self.records(key, state.marker.floor), None)):
+                        size_bytes, age_seconds = sizes.get(name, (0, 0))
+                        size_bytes += state.total_bytes - state.marker.removed_bytes
+                        sizes[name] = HistorySize(
+                            size_bytes, max(age_seconds, (wall_ms - time_of(oldest.entry)) // 1000)
+                        )
+        return sizes
+
+    def _readable(self, group_id: int) -> Group | None:
+        """Return this node's replica of a group, unless it has lost votes or data."""
+        group = self._groups.get(group_id)
+        return group if group and group.log.is_voter and not self._store.is_removing(group_id) else None
+
+    def _marker_key(self, head: bytes) -> bytes:
+        """Return the marker's key for the head of a group's first partition. It is empty with 65,536 partitions."""
+        return b"".join(each + b"\xff" for each in self._store.receipt_keys.extra_heads(head))
+
+    def _states(self, group_id: int, log: GroupLog) -> _States:
+        cached = self._cache.get(group_id)
+        if cached is not None and cached[0] is log and cached[1] == log.applied_index:
+            return cached[2]
+        heads = [head for head in self._store.receipt_heads(group_id) if partition_of_key(head) == group_id]
+        states = {key: self._load(key) for key in map(self._marker_key, heads) if key}
+        self._cache[group_id] = log, log.applied_index, states
+        return states
+
+    def _load(self, key: bytes) -> _State | None:
+        try:
+            (stored,) = self._engine.multi_get([key])
+        except CorruptionError:
+            context = self._context
+            if HISTORY_MS in context.topology.state.features or any(
+                each.history_ms for each in context.keyspaces.values()
+            ):
+                raise
+            # A corrupt table must not stop the writes of a cluster that has no history.
+            return None
+        if (marker := _marker(stored)) is None:
+            return None
+        newest_first = iterate(self._engine, key + _INDEX.pack(marker.floor + 1), key + b"\xff", reverse=True)
+        heads = (_RECORD_HEAD.unpack_from(record) for _, record in newest_first if record)
+        return _State(marker, *next(heads, (marker.floor, marker.removed_bytes)))
+
+
+def _marker(record: bytes | None) -> Marker | None:
+    return Marker(*_MARKER.unpack_from(record, REVISION_BYTES)) if record else None
+
+
+def _check_position(group: Group, marker: Marker, position: int | None) -> tuple[int, int]:
+    """Return the log index and the tag of a position after which this replica's history lacks no record.
+
+    Raises:
+        HistoryLost: A record is missing on every replica.
+        NoQuorum: This replica has not applied the start of the history yet.
+    """
+    tag = marker.started_ms & _TAG_MASK
+    if position is None:
+        if not marker.started_ms:
+            raise NoQuorum("the history has not started yet, which needs a leader and all members upgraded; retry")
+        return max(group.commit_index, group.log.applied_index), tag
+    index = position >> _TAG_BITS
+    if not marker.started_ms or position & _TAG_MASK != tag:
+        # A position that is beyond a leader's log comes from another cluster.
+        is_foreign = group.role is Role.LEADER and index > group.log.last_index
+        if index > group.log.applied_index and not is_foreign:
+            raise NoQuorum("this node's replica is behind the cursor; try another node")
+        raise history_lost("restarted")
+    if index < marker.floor:
+        raise history_lost("too_old")
+    return index, tag
