@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, Capabilities
+from kvbus.core.history import HISTORY_MS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import LIMIT_SETTINGS, PERMANENT_SETTINGS
 from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
@@ -128,10 +129,14 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
     is_switch = settings["mode"] != existing["mode"]
     changeable = LIMIT_SETTINGS if is_switch else (*capabilities.settings, *LIMIT_SETTINGS)
     changed = {key: accepted[key] for key in changeable if key in accepted and _differs(existing, key, accepted[key])}
+    # A history must end before a switch, and can begin only after one.
+    later = {HISTORY_MS: changed.pop(HISTORY_MS)} if is_switch and changed.get(HISTORY_MS) else {}
     steps = [Step("set", name, changed, {key: _value(existing, key) for key in changed})] if changed else []
     if is_switch:
         of_mode = {key: value for key, value in unusual.items() if key in CONSISTENCY_SETTINGS}
         steps.append(Step("switch", name, {"mode": settings["mode"], **of_mode}, {"mode": existing["mode"]}))
+    if later:
+        steps.append(Step("set", name, later, {HISTORY_MS: 0}))
     return steps
 
 

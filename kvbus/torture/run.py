@@ -15,6 +15,7 @@ from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.liveness.scenario import LivenessScenario
 from kvbus.torture.overload_scenario import OVERLOAD_GRACE_SECONDS, OverloadScenario
 from kvbus.torture.plan import LIVENESS, OVERLOAD, SWARM, SWARM_THEMES, Plan
+from kvbus.torture.swarm.feed import FEED_KEYSPACE
 from kvbus.torture.swarm.scenario import SwarmScenario
 
 _GRACE_SECONDS = 4.0
@@ -53,7 +54,7 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
-        keyspaces=_keyspaces(plan),
+        keyspaces=_keyspaces(plan) | ({FEED_KEYSPACE.name: FEED_KEYSPACE} if "feed" in plan.workloads else {}),
         storage=replace(
             STORAGE, max_load_bytes=_max_load_bytes(plan), sync=plan.sync, has_tiny_levels=plan.tiny_levels
         ),

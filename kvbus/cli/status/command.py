@@ -177,8 +177,8 @@ def _draw_keyspaces(survey: Survey) -> None:
             print_styled(f"\nvalues can have {limit:,} bytes in {names([name])} (value_bytes)")
         if history := history_size(survey, name):
             print_styled(
-                f"\nthe history of {names([name])} has {stored_text(history['history_bytes'])} on all nodes, and its oldest "
-                f"change is {history['history_age_s']:,} s old (history_ms = {keyspace.get('history_ms', 0)})"
+                f"\nthe history of {names([name])} has {stored_text(history['history_bytes'])} on all nodes, and "
+                f"its oldest change is {history['history_age_s']:,} s old (history_ms = {keyspace.get('history_ms', 0)})"
             )
 
 

@@ -29,6 +29,7 @@ from kvbus.client.api.watch import (
 from kvbus.client.replies import Fields
 from kvbus.core.history import history_lost
 from kvbus.errors import BadRequest, Unsupported
+from kvbus.rejections import rejected_field
 
 C = TypeVar("C")
 _VERSION = 1
@@ -132,7 +133,9 @@ class NodeFeed:
             try:
                 (reply,) = yield [requests.node_request(Operation, feed.params, "watch", fields, options)]
             except BadRequest as error:
-                raise Unsupported(f"{source.member.name} has no change feeds ({error}); upgrade kvbus there") from error
+                if rejected_field(error) == "after":
+                    raise Unsupported(f"{source.member.name} has no change feeds; upgrade kvbus there") from error
+                raise
             feed.add_reply(cast("Fields", reply))
             if feed.resume_fields(self._groups)["after"]:
                 self.current_at, wait_ms = sent_at, int(beat_seconds * 1000)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.api.watch import Watch
 from kvbus.client.machine.state_machine import ClientMachine
 from kvbus.client.settings import ClientSettings
 from kvbus.client.transport.connection import DealerConnection
@@ -54,6 +55,8 @@ class BlockingSimulation(Protocol):
     def sleep(self, seconds: float) -> None: ...
 
     def run(self, operations: Sequence[Operation]) -> None: ...
+
+    def wait_until(self, condition: Callable[[], bool], new_watch: Watch[Any] | None) -> None: ...
 
     def start_probe(self, params: RequestParams, key: str, pause_seconds: float) -> Callable[[], bool]: ...
 

@@ -43,8 +43,8 @@ class FeedRequest:
         is_next_generation = space == space_of(keyspace.name, keyspace.generation + 1)
         if is_next_generation or (space == keyspace.space and rev_base > keyspace.rev_base):
             raise StaleEpoch(
-                "the cursor is newer than this node's keyspace; try another node, or start without a cursor if it comes "
-                "from another cluster"
+                "the cursor is newer than this node's keyspace; try another node, or start without a cursor if it "
+                "comes from another cluster"
             )
         raise history_lost("replaced")
 

@@ -30,6 +30,7 @@ from kvbus.torture.swarm.ballast import BALLAST_FAULT, Ballast
 from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
+from kvbus.torture.swarm.feed import Feed
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.preset_clients import PresetClients, RegisterClients, SetClients
@@ -153,6 +154,7 @@ class SwarmScenario:
         self._has_backups = plan.has_fault("backup")
         self._errors = (*_EXPECTED_ERRORS, "corrupt") if plan.has_fault("corrupt_table") else _EXPECTED_ERRORS
         self._bank: Bank | None = None
+        self._feed: Feed | None = None
         self._switching: Switching | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
@@ -193,6 +195,9 @@ class SwarmScenario:
         if self._preset is None:
             for name, mode in plan.keyspaces().items():
                 self._add_workload(name, mode)
+        if "feed" in plan.workloads:
+            self._feed = Feed(world, self._clients, Random(f"feed clients {plan.seed}"), plan.rate / 2)
+            self._feed.start(self._end)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
@@ -308,6 +313,8 @@ class SwarmScenario:
         may_have_lost = has_served_wrong_time or (self._plan.mode != "cp" and operator.losses.weak_writes_after >= 0)
         if self._watcher is not None and not may_have_lost:
             verdicts.append(self._watcher.verdict())
+        if self._feed is not None:
+            verdicts.append(self._feed.verdict(clocks_are_right=clocks_are_right))
         return _one_per_checker(verdicts)
 
     def _swarm_operations(self) -> tuple[Operation, ...]:

@@ -33,6 +33,7 @@ class Node:
             topology=SimpleNamespace(owners=[(0,), (0,)]),
             keyspaces=KEYSPACES,
             operations={"ap": {"watch"}},
+            modes={},
             engine=SimpleNamespace(read_only=False, durable_lsn=0),
             changes=self.changes,
             leaders=lambda keyspace: None,

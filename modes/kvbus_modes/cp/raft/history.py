@@ -294,8 +294,8 @@ def _check_position(group: Group, marker: Marker, position: int | None) -> tuple
         return max(group.commit_index, group.log.applied_index), tag
     index = position >> _TAG_BITS
     if not marker.started_ms or position & _TAG_MASK != tag:
-        # A position that is beyond a leader's log comes from another cluster.
-        is_foreign = group.role is Role.LEADER and index > group.log.last_index
+        # A position of another history that is beyond a leader's log comes from another cluster.
+        is_foreign = marker.started_ms and group.role is Role.LEADER and index > group.log.last_index
         if index > group.log.applied_index and not is_foreign:
             raise NoQuorum("this node's replica is behind the cursor; try another node")
         raise history_lost("restarted")
