@@ -10,7 +10,6 @@ from typing import Literal, NamedTuple
 
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.capabilities import CONSISTENCY_SETTINGS, Capabilities
-from kvbus.core.history import HISTORY_MS
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.keyspace_settings import LIMIT_SETTINGS, PERMANENT_SETTINGS
 from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
@@ -108,6 +107,8 @@ def _problems(
             f"mode: the section names no mode; write {setting_text('mode', existing['mode'])} to keep it, or "
             f"{setting_text('mode', mode)} to switch the keyspace"
         )
+    if existing is not None and mode != existing["mode"] and (section.history_ms or existing.get("history_ms")):
+        yield "history_ms: a keyspace cannot have a history during a switch; change it and the mode in separate runs"
     is_typed = bool(settings.get("typed", (existing or {}).get("typed")))
     yield from (f"{key}: {problem}" for key, problem in section.unsupported(mode, capabilities, is_typed=is_typed))
     for key in PERMANENT_SETTINGS:
@@ -129,14 +130,10 @@ def _steps(name: str, settings: Settings, existing: Settings | None, capabilitie
     is_switch = settings["mode"] != existing["mode"]
     changeable = LIMIT_SETTINGS if is_switch else (*capabilities.settings, *LIMIT_SETTINGS)
     changed = {key: accepted[key] for key in changeable if key in accepted and _differs(existing, key, accepted[key])}
-    # A history must end before a switch, and can begin only after one.
-    later = {HISTORY_MS: changed.pop(HISTORY_MS)} if is_switch and changed.get(HISTORY_MS) else {}
     steps = [Step("set", name, changed, {key: _value(existing, key) for key in changed})] if changed else []
     if is_switch:
         of_mode = {key: value for key, value in unusual.items() if key in CONSISTENCY_SETTINGS}
         steps.append(Step("switch", name, {"mode": settings["mode"], **of_mode}, {"mode": existing["mode"]}))
-    if later:
-        steps.append(Step("set", name, later, {HISTORY_MS: 0}))
     return steps
 
 

@@ -11,7 +11,8 @@ def survey_of(world):
         topology = ask(world, name, "topology")
         hello, stats = ask(world, name, "hello", v=1), ask(world, name, "stats")["stats"]
         reports[name] = NodeReport(hello, topology, stats, node_views(topology, name))
-    return combine_reports("n2", reports["n2"], reports)
+    asked = "n2" if "n2" in reports else "n1"
+    return combine_reports(asked, reports[asked], reports)
 
 
 def led_by(world, name):

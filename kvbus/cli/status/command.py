@@ -178,7 +178,8 @@ def _draw_keyspaces(survey: Survey) -> None:
         if history := history_size(survey, name):
             print_styled(
                 f"\nthe history of {names([name])} has {stored_text(history['history_bytes'])} on all nodes, and "
-                f"its oldest change is {history['history_age_s']:,} s old (history_ms = {keyspace.get('history_ms', 0)})"
+                f"its oldest change is {history['history_age_s']:,} s old "
+                f"(history_ms = {keyspace.get('history_ms', 0)})"
             )
 
 

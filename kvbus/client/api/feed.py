@@ -28,7 +28,7 @@ from kvbus.client.api.watch import (
 )
 from kvbus.client.replies import Fields
 from kvbus.core.history import history_lost
-from kvbus.errors import BadRequest, Unsupported
+from kvbus.errors import BadRequest, ClientError, Unsupported
 from kvbus.rejections import rejected_field
 
 C = TypeVar("C")
@@ -61,6 +61,7 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
 
     def __init__(self, defaults: RequestParams, prefix: object, keyspace: object, after: object) -> None:
         super().__init__(defaults, prefix, keyspace, initial=after is not None, beat_s=LONGEST_WAIT_SECONDS)
+        self._origin: tuple[int, ...] | None
         self._origin, self._saved = (None, []) if after is None else _decode_cursor(after, self.prefix)
         # Each group's position after the newest batch. It is None until a node has reported the current one.
         self._positions: dict[int, int | None] = {}
@@ -78,6 +79,11 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
                 self.fail(history_lost("replaced"))
             self._positions = dict.fromkeys(groups) | dict(zip(groups, self._saved, strict=False))
         return NodeFeed(self, source, sorted({each - each % size for each in source.partitions}), clock)
+
+    def fail(self, error: ClientError) -> None:
+        """Stop the feed with an error, unless it has stopped already."""
+        is_outdated = rejected_field(error) == "after"
+        super().fail(Unsupported("a node's version has no change feeds; upgrade all members") if is_outdated else error)
 
     def resume_fields(self, groups: list[int]) -> dict[str, object]:
         """Return the fields of a request for the changes of ``groups`` that no batch has yet."""
@@ -119,23 +125,14 @@ class NodeFeed:
         self.current_at = -inf
 
     def steps(self, beat_seconds: float) -> Steps:
-        """Yield the long polls, forever. The first one does not wait.
-
-        Raises:
-            ClientError: The node can no longer serve the feed.
-        """
+        """Yield the long polls, forever. The first one does not wait."""
         feed, source, wait_ms = self._feed, self._source, 0
         fixed = {"prefix": feed.prefix, "partitions": source.partitions, "placement": source.placement}
         while True:
             resume, sent_at = feed.resume_fields(self._groups), self._clock()
             fields = cast("Options", tuple({**resume, **fixed, "wait_ms": wait_ms}.items()))
             options = {"deadline_ms": wait_ms + POLL_MARGIN_MS}
-            try:
-                (reply,) = yield [requests.node_request(Operation, feed.params, "watch", fields, options)]
-            except BadRequest as error:
-                if rejected_field(error) == "after":
-                    raise Unsupported(f"{source.member.name} has no change feeds; upgrade kvbus there") from error
-                raise
+            (reply,) = yield [requests.node_request(Operation, feed.params, "watch", fields, options)]
             feed.add_reply(cast("Fields", reply))
             if feed.resume_fields(self._groups)["after"]:
                 self.current_at, wait_ms = sent_at, int(beat_seconds * 1000)

@@ -51,6 +51,10 @@ class Subscription:
     lost_at: float = inf
 
 
+_Puts = Mapping[bytes | None, Write]
+"""The write of each value."""
+
+
 def check_feed(
     writes: Sequence[Write],
     subscriptions: Sequence[Subscription],
@@ -62,7 +66,7 @@ def check_feed(
 
     ``causes`` are those that the run justifies at any time. Otherwise, a cursor must be ``retention_seconds`` old.
     """
-    puts = {value: write for write in writes for value in write.values.values() if value is not None}
+    puts: _Puts = {value: write for write in writes for value in write.values.values() if value is not None}
     problems: list[str] = []
     for each in subscriptions:
         problems += [*_wrong_changes(each, writes, puts), *_missed_writes(each, writes)]
@@ -84,7 +88,7 @@ def _changes(subscription: Subscription) -> Iterator[tuple[bytes, bytes | None, 
     return ((each.key or b"", each.value, each.rev or 0) for batch in subscription.batches for each in batch)
 
 
-def _wrong_changes(subscription: Subscription, writes: Sequence[Write], puts: Mapping[bytes, Write]) -> Iterator[str]:
+def _wrong_changes(subscription: Subscription, writes: Sequence[Write], puts: _Puts) -> Iterator[str]:
     """Find the changes that are repeated, out of order, invented or parted from their transaction."""
     latest, tag_revs, seen = dict[bytes, tuple[bytes | None, int]](), dict[bytes, int](), set[bytes]()
     deletes = {
@@ -143,7 +147,7 @@ def _differences(subscription: Subscription, final: Values) -> Iterator[str]:
             yield f"{key!r} has {value!r} in the end, but a consumer has {copy.get(key)!r}"
 
 
-def _age_seconds(subscription: Subscription, puts: Mapping[bytes, Write]) -> float:
+def _age_seconds(subscription: Subscription, puts: _Puts) -> float:
     """Return an upper bound on the age of the first change that a lost subscription has not received."""
     sent_at = {_tag(key): -inf for write in puts.values() for key in write.values}
     sent_at |= {_tag(key): puts[value].sent_at for key, value, _ in _changes(subscription) if value in puts}

@@ -172,7 +172,7 @@ class Histories:
         Raises:
             CorruptionError: A marker is corrupt.
         """
-        return {key: state and state.marker for key, state in self._states(group.group_id, group.log).items()}
+        return {key: state.marker if state else None for key, state in self._states(group.group_id, group.log).items()}
 
     def records(self, marker_key: bytes, after: int) -> Iterator[Record]:
         """Yield the records of a history that follow the log index ``after``.
@@ -182,7 +182,8 @@ class Histories:
         """
         for key, record in iterate(self._engine, marker_key + _INDEX.pack(after + 1), marker_key + b"\xff"):
             if record:
-                yield Record(key, *_RECORD_HEAD.unpack_from(record), record[_RECORD_HEAD.size :])
+                index, total_bytes = _RECORD_HEAD.unpack_from(record)
+                yield Record(key, index, total_bytes, record[_RECORD_HEAD.size :])
 
     def read(self, keyspace: Keyspace, positions: Positions, prefix: bytes) -> HistoryPage:
         """See :meth:`kvbus.core.history.KeepsHistory.read_history`."""
@@ -204,7 +205,7 @@ class Histories:
         if (group := self._readable(group_id)) is None:
             raise NoQuorum("this node's replica is being rebuilt; try another node")
         key = self._marker_key(keyspace.engine_head(group_id))
-        state = key and self._states(group_id, group.log).get(key)
+        state = self._states(group_id, group.log).get(key)
         index, tag = _check_position(group, state.marker if state else Marker(), positions[group_id])
         assert state, "a position is valid only in a history that has started"
         end = max(index, group.log.applied_index)

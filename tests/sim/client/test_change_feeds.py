@@ -1,0 +1,260 @@
+"""Change feeds through both clients, collections, the command line and the guide's program."""
+
+import asyncio
+import json
+import sqlite3
+from contextlib import closing
+from itertools import islice
+from random import Random
+from runpy import run_path
+
+import pytest
+
+from kvbus import BadRequest, ChangeBatch, Client, HistoryLost, InvalidValue, ItemChange, Unsupported
+from kvbus.cli.status.command import _draw_keyspaces, status_report
+from kvbus.client.api.feed import ChangeFeed
+from kvbus.runtime.metrics import _keyspace_metrics
+from kvbus.wire import request_options
+from tests.feed_guide import ADD_KEYSPACE, PROGRAM
+from tests.sim.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
+from tests.sim.node_requests import ask, refusal
+from tests.sim.surveys import survey_of
+from tests.unit.cli.simulated_commands import connect_commands, kvbus
+
+FED = {"mode": "cp", "placement": "tags", "history_ms": HISTORY_MS}
+pytestmark = pytest.mark.kvbus(mode="sim", keyspaces={"default": FED, "other": FED, "ap": {}, "cp": {"mode": "cp"}})
+
+
+@pytest.fixture
+def single():
+    with cluster_with_history(1) as cluster:
+        yield cluster
+
+
+def next_changes(batches):
+    return next(batch for batch in islice(batches, 20) if batch.changes)
+
+
+def test_feed_starts_at_the_present_and_resumes_after_its_cursor(kvbus_cluster):
+    client = kvbus_cluster.client()
+    client.put("user/before", "0")
+    with client.changes("user/") as batches:
+        first = next(batches)
+        assert (type(first), first.changes, len(first.cursor)) == (ChangeBatch, [], 85)
+        client.put("user/1", "elsewhere", keyspace="other")
+        client.put("order/1", "another prefix")
+        rev, written_at = client.put("user/1", "a").rev, kvbus_cluster.now()
+        changes, cursor = next_changes(batches)
+        assert kvbus_cluster.now() - written_at < 0.2
+    assert [(each.key, each.value, each.rev) for each in changes] == [(b"user/1", b"a", rev)]
+    client.delete("user/1")
+    assert [(each.key, each.value) for each in next_changes(client.changes("user/", cursor)).changes] == [
+        (b"user/1", None)
+    ]
+
+
+@pytest.mark.asyncio
+async def test_asyncio_collection_follows_one_hash_tag(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        numbers = client.collection("n/", int, hash_tag=True)
+        async with numbers.changes(("acme",)) as batches:
+            await numbers.put(("other", 1), 1)
+            await numbers.put(("acme", 1), 2)
+            cursor = (await anext(batches)).cursor
+        await numbers.delete(("acme", 1))
+        received = []
+        async with asyncio.timeout(10):
+            async for batch in numbers.changes(("acme",), cursor):
+                if len(received := received + batch.changes) == 2:
+                    break
+    assert (received, len(cursor)) == ([ItemChange(("acme", 1), 2), ItemChange(("acme", 1), None)], 29)
+
+
+def test_invalid_value_stops_a_collections_feed_unless_it_is_skipped(single):
+    client = single.client()
+    numbers = client.collection("n/{a}/", int)
+    cursor = next(batches := numbers.changes()).cursor
+    client.txn(put={"n/{a}/bad": "text", "n/{a}/good": "1"})
+    with pytest.raises(InvalidValue):
+        next_changes(batches)
+    assert list(batches) == []
+    assert next_changes(numbers.changes(after=cursor, on_invalid="skip")).changes == [ItemChange("good", 1)]
+
+
+def test_wrong_cursors_and_keyspaces_get_clear_errors(kvbus_cluster, single):
+    client = kvbus_cluster.client()
+    cursor = next(client.changes("a")).cursor
+    for malformed in (b"", b"junk", cursor[:-8], cursor[:30] + bytes([cursor[30] ^ 1]) + cursor[31:]):
+        with pytest.raises(BadRequest, match="the cursor is malformed"):
+            client.changes("a", malformed)
+    with pytest.raises(TypeError, match="bytes of a batch's cursor"):
+        client.changes("a", cursor.hex())
+    with pytest.raises(BadRequest, match="another prefix"):
+        client.changes("b", cursor)
+    with pytest.raises(HistoryLost, match="belongs to another keyspace"):
+        client.changes("a", cursor, keyspace="other")
+    with pytest.raises(Unsupported, match="only a CP keyspace has a change feed"):
+        client.changes(keyspace="ap")
+    with pytest.raises(Unsupported, match="kvbus keyspace set cp --history-ms"):
+        client.changes(keyspace="cp")
+    with pytest.raises(BadRequest, match="60000 or more"):
+        client.admin("keyspace", {"name": "cp", "history_ms": 59_999})
+
+
+def test_cursor_of_a_busier_cluster_is_lost_at_once(single):
+    for _ in range(20):
+        single.client().put("{a}", "1")
+    consumer = Consumer(single, "{a}")
+    with cluster_with_history(1, history_ms=0) as consumer.cluster:
+        set_history(consumer.cluster, HISTORY_MS)
+        assert consumer.loss() == "restarted"
+
+
+def test_node_without_feeds_is_named(single, monkeypatch):
+    monkeypatch.setitem(request_options._FIELDS, "watch", request_options._FIELDS["watch"] - {"after", "origin"})
+    with pytest.raises(Unsupported, match="has no change feeds; upgrade"):
+        single.client().changes()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"after": b"x"},
+        {"after": [[0]], "origin": [1, 0]},
+        {"after": [[0, -1]], "origin": [1, 0]},
+        {"after": [[0, 1]]},
+        {"after": [], "origin": "x"},
+        {"origin": [1, 0]},
+        {"after": [], "position": b"x"},
+    ],
+)
+def test_malformed_request_is_refused(single, fields):
+    assert refusal(ask(single.world, "n1", "watch", placement="tags", **fields))[0] == "bad_request"
+
+
+def test_node_that_is_behind_the_cursor_answers_stale_epoch(single):
+    Consumer(single)
+    space, rev_base = ask(single.world, "n1", "watch", placement="tags", after=[], wait_ms=0)["origin"]
+    reply = ask(single.world, "n1", "watch", placement="tags", after=[], origin=[space, rev_base + 1])
+    assert refusal(reply)[0] == "stale_epoch"
+
+
+def test_history_that_ends_loses_its_cursors_and_its_records(single):
+    consumer, client = Consumer(single), single.client()
+    client.put("key", "1")
+    set_history(single, 0)
+    assert consumer.loss() == "restarted"
+    single.sleep(3)
+    assert history_keys(single.world, "n1") == []
+    set_history(single, HISTORY_MS)
+    assert consumer.loss() == "restarted"
+
+
+def test_empty_batches_keep_a_quiet_feeds_cursor_young(single):
+    quiet, client = Consumer(single, "quiet/"), single.client()
+    stopped = Consumer(single)
+    for _ in range(3):
+        client.put("busy", "1")
+        single.sleep(HISTORY_MS / 2000)
+        assert quiet.read() == []
+    assert stopped.loss() == "too_old"
+
+
+def test_feed_works_through_a_relay_and_pauses_while_nobody_reads(kvbus_cluster):
+    kvbus_cluster.add()
+    client = kvbus_cluster.client("n1")
+    batches, keys = client.changes(), [b"%d" % number for number in range(60)]
+    for key in keys:
+        client.put(key, "1")
+    assert ChangeFeed.max_unread <= len(batches.state.changes) < ChangeFeed.max_unread + len(kvbus_cluster.names)
+    assert sorted(each.key for batch in islice(batches, 30) for each in batch.changes) == sorted(keys)
+
+
+@pytest.mark.parametrize(("busy", "quiet"), [(b"{0}", b"{1}"), (b"{1}", b"{0}")])
+def test_busy_group_does_not_starve_another(single, busy, quiet):
+    consumer, client, pages = Consumer(single), single.client(), 30
+    client.admin("keyspace", {"name": "default", "value_bytes": 1 << 20})
+    for _ in range(pages):
+        client.put(busy, bytes(600_000))
+    client.put(quiet, bytes(600_000))
+    order = [change.key for (change,) in consumer.batches()]
+    assert order.index(quiet) < pages == order.count(busy)
+
+
+def test_size_stops_growing_after_the_retention(single):
+    client, process, sizes = single.client(), single.world.processes["n1"], []
+    for second in range(4 * HISTORY_MS // 1000):
+        client.put_many(
+            {f"{{{number % 2}}}{number}": Random(second * 10 + number).randbytes(2000) for number in range(10)}
+        )
+        single.sleep(1)
+        sizes.append((process.node.modes["cp"].history_sizes()["default"], process.disk.used_bytes()))
+    full, later = sizes[59][0].size_bytes, sizes[62:]
+    assert full == pytest.approx(60 * 10 * 2000, rel=0.05)
+    assert all(size.size_bytes == pytest.approx(full, rel=0.05) and 58 <= size.age_seconds <= 62 for size, _ in later)
+    assert max(used for _, used in sizes[180:]) <= 1.1 * max(used for _, used in sizes[:180])
+
+
+def test_status_and_metrics_show_the_size_and_the_age(single, capsys):
+    Consumer(single)
+    single.client().put_many({f"{number}": bytes(1000) for number in range(100)})
+    single.sleep(20)
+    survey, families = survey_of(single.world), _keyspace_metrics(single.world.processes["n1"].node)
+    reported = status_report(survey)["keyspaces"]["default"]
+    metrics = {each.name: sample.value for each in families for sample in each.samples}
+    size, age = pytest.approx(100 * 1000, rel=0.05), pytest.approx(21, abs=2)
+    assert (reported["history_bytes"], reported["history_age_s"], reported["history_ms"]) == (size, age, HISTORY_MS)
+    assert (metrics["kvbus_keyspace_history_bytes"], metrics["kvbus_keyspace_history_age_seconds"]) == (size, age)
+    _draw_keyspaces(survey)
+    assert "the history of default has 10" in capsys.readouterr().out
+
+
+def test_command_prints_one_line_per_batch(single, monkeypatch):
+    connect_commands(single, monkeypatch)
+    monkeypatch.setattr(
+        Client, "changes", lambda *given, real=Client.changes, **named: islice(real(*given, **named), 1)
+    )
+    first = json.loads(kvbus("changes", "k"))
+    revs = [single.client().put("key", "value").rev, single.client().delete("key").rev]
+    single.sleep(1)
+    assert (first["changes"], json.loads(kvbus("changes", "k", "--after", first["cursor"]))["changes"]) == (
+        [],
+        [{"key": "key", "value": "value", "rev": revs[0]}, {"key": "key", "value": None, "rev": revs[1]}],
+    )
+    assert "malformed" in kvbus("changes", "--after", "?", code=2)
+    assert "another prefix" in kvbus("changes", "--after", first["cursor"], code=1)
+
+
+class Crashing(sqlite3.Connection):
+    """A database whose program crashes instead of committing, once ``commits`` transactions have been committed."""
+
+    commits = 0
+
+    def __exit__(self, kind, error, traceback):
+        if kind is None and not self.commits:
+            self.rollback()
+            raise KeyboardInterrupt
+        self.commits -= 1
+        return super().__exit__(kind, error, traceback)
+
+
+def test_program_of_the_guide_keeps_the_table_in_step_through_crashes_and_a_lost_history(
+    kvbus_cluster, monkeypatch, tmp_path
+):
+    connect_commands(kvbus_cluster, monkeypatch)
+    kvbus(*ADD_KEYSPACE.split())
+    (tmp_path / "guide.py").write_text(PROGRAM, encoding="utf-8")
+    guide = run_path(tmp_path / "guide.py")
+    users, rng = kvbus_cluster.client(keyspace="people").collection("user/", guide["User"]), Random(1)
+    with closing(sqlite3.connect(":memory:", factory=Crashing)) as db:
+        for turn, db.commits in enumerate([0, 1, 2, 1, 8, 0, 8]):
+            for _ in range(10):
+                key = f"{rng.randrange(30)}"
+                users.delete(key) if rng.random() < 0.3 else users.put(key, guide["User"](f"turn {turn}"))
+            if turn == 5:
+                set_history(kvbus_cluster, 0, "people")
+                set_history(kvbus_cluster, HISTORY_MS, "people")
+            with pytest.raises(KeyboardInterrupt):
+                guide["keep_in_step"](users, db)
+            if turn in (4, 6):
+                assert dict(db.execute("SELECT * FROM users")) == {key: user.name for key, user in users.items()} != {}
