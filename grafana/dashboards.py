@@ -139,6 +139,18 @@ def load() -> Dashboard:
             unit="percentunit",
         ),
         graph(
+            "History size by keyspace",
+            "Uncompressed size of the changes that the fullest node keeps for feeds. It levels off after history_ms.",
+            {"{{keyspace}}": "max by (keyspace) (kvbus_keyspace_history_bytes)"},
+            unit="bytes",
+        ),
+        graph(
+            "History age by keyspace",
+            "Age of the oldest change that a feed can still read. It should not stay above history_ms.",
+            {"{{keyspace}}": "max by (keyspace) (kvbus_keyspace_history_age_seconds)"},
+            unit="s",
+        ),
+        graph(
             "Background CPU by kind",
             "Share of one CPU that the event loop spends on background work, averaged over the nodes.",
             {"{{kind}}": "avg by (kind) (rate(kvbus_background_cpu_seconds_total[rate]))"},

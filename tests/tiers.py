@@ -155,6 +155,7 @@ _DATA_GUARDS = (
     "live/cluster/test_stop.py",
     "live/disks/test_engine_sigkill.py",
     "live/operations/test_bank.py",
+    "live/operations/test_change_feed.py",
     "live/operations/test_lock.py",
     "live/operations/test_strict_quorums.py",
     "live/operations/test_transactions.py",

@@ -44,7 +44,7 @@ _SUPPRESSION_KEYS = ("suppress_instrumentation", vars(context).get("_SUPPRESS_IN
 
 OpenTelemetry keeps the second name private, so a later version may lack it.
 """
-_UNTRACED = ("close", "collection", "lock", "pipeline", "scan", "semaphore", "watch")
+_UNTRACED = ("changes", "close", "collection", "lock", "pipeline", "scan", "semaphore", "watch")
 """These methods send no request themselves, or return an endless stream."""
 _SUBMITTERS = (
     (BlockingOperations, "_one"),

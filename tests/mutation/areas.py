@@ -45,6 +45,14 @@ AREAS = {
             "sim/client/test_direct_gets.py",
         ),
     ),
+    "history": Area(
+        files=(*_in("modes/kvbus_modes/cp/raft", "history history_retention"), "kvbus/node/watch/feed.py"),
+        tests=(
+            "unit/cp/test_history.py",
+            "sim/client/test_change_feeds.py",
+            "sim/keyspaces/test_feed_with_other_features.py",
+        ),
+    ),
     "ap": Area(
         files=(
             *_in("modes/kvbus_modes/ap/versions", "context removals siblings"),

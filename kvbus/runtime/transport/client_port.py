@@ -11,7 +11,7 @@ from time import monotonic
 import zmq
 
 from kvbus.core.metrics import Limit, Metrics
-from kvbus.core.operations import DIRECT_GET, READS
+from kvbus.core.operations import DIRECT_GET, READS, WATCH
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.node.flow_control.request_queue import RequestQueue
 from kvbus.runtime.transport.back_pressure import BackPressure
@@ -180,7 +180,7 @@ class ClientPort:
         if untracked_bytes < TRACKED_BYTES:
             self._send(body if size <= FRAGMENT_BYTES else self._send_leading_parts(origin, body), _NOBLOCK)
             backlog.untracked_bytes = untracked_bytes
-        elif (call.kind in READS or call.kind == DIRECT_GET) and call.error is None and not backlog.has_room(size):
+        elif _carries_values(call) and call.error is None and not backlog.has_room(size):
             self._unread_replies.slow_readers[origin.routing_id] = 0.0
             self._metrics.limited_requests[Limit.UNREAD_REPLIES] += 1
             call.fail(_UNREAD.error)
@@ -267,3 +267,8 @@ class ClientPort:
         with suppress(zmq.ZMQError):
             self._send(route, _NOBLOCK_SNDMORE)
             self._send(CLIENT_MARKER, _NOBLOCK)
+
+
+def _carries_values(call: Call) -> bool:
+    """Return whether a call is a read or the request of a change feed, which its client can safely repeat."""
+    return call.kind in READS or call.kind == DIRECT_GET or (call.kind == WATCH and "values" in (call.fields or ()))

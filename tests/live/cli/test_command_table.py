@@ -127,7 +127,7 @@ def test_the_table_has_every_command_on_data():
     panels = get_group(app).panels
     commands = {name for title in panels if "data" in title or "sets" in title for name in panels[title]}
     # A watch never ends, and fields shares its code with members.
-    assert commands - {row.words.split()[0] for row in ROWS} == {"watch", "fields"}
+    assert commands - {row.words.split()[0] for row in ROWS} == {"watch", "changes", "fields"}
 
 
 @rows

@@ -143,6 +143,7 @@ def witnesses(cluster, client, consumer, monkeypatch):
 
 @row(nodes=3)
 def corruption(cluster, client, consumer, monkeypatch):
+    set_history(cluster, 10 * HISTORY_MS)
     start = present(cluster)
     for _ in range(5):
         client.put_many(VALUES)
@@ -151,7 +152,11 @@ def corruption(cluster, client, consumer, monkeypatch):
     replies = [ask(cluster.world, "n1", "watch", placement="tags", wait_ms=0, **start) for _ in range(2)]
     assert "corrupt" in [refusal(reply)[0] for reply in replies if not reply["ok"]]
     assert sorted(consumer.read()) == sorted([*VALUES.items()] * 5)
-    cluster.sleep(60)
+    # The block holds records of several groups, and each read finds the corruption in one of them.
+    for _ in range(cluster.world.topology.partitions):
+        if ask(cluster.world, "n1", "watch", placement="tags", wait_ms=0, **start)["ok"]:
+            break
+        cluster.sleep(5)
     assert read_on(cluster, "n1", start) == VALUES
 
 

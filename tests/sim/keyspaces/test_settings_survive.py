@@ -28,14 +28,21 @@ EXAMPLES = {
     "typed": True,
     "value_bytes": 20_000,
     "quota_bytes": 10_000_000_000,
+    "history_ms": 60_000,
     "r": 1,
     "w": 3,
     "availability": "quorum",
     "conflicts": "newest",
 }
 """A value other than the default for each key of ``[keyspaces.NAME]``."""
+NEEDS = {"history_ms": {"mode": "cp"}}
+"""The further settings without which an example is refused."""
 PERMANENT = ("placement", "typed")
 each_setting = pytest.mark.parametrize(("key", "value"), EXAMPLES.items())
+
+
+def section(key):
+    return {**NEEDS.get(key, {}), key: EXAMPLES[key]}
 
 
 def reported(world):
@@ -60,8 +67,8 @@ def requested_by(command_line, monkeypatch):
 def world():
     """A cluster that has one keyspace for each example, which ``apply`` has added under the setting's name."""
     world = cluster("ap", partitions=1, values={})
-    for key, value in EXAMPLES.items():
-        apply(world, key, {key: value})
+    for key in EXAMPLES:
+        apply(world, key, section(key))
     world.timeline.run(3)
     return world
 
@@ -82,7 +89,7 @@ def test_file_and_check_config_keep_the_setting(key, value, tmp_path):
     file = tmp_path / "node.toml"
     file.write_text(
         '[node]\nname = "n1"\ndata_dir = "d"\n[cluster]\njoin = ["tcp://127.0.0.1:1"]\n'
-        f"[keyspaces.k]\n{setting_text(key, value)}\n"
+        "[keyspaces.k]\n" + "".join(f"{setting_text(*each)}\n" for each in section(key).items())
     )
     config = load_config(file, {})
     assert getattr(config.keyspaces["k"], key) == value
@@ -92,20 +99,21 @@ def test_file_and_check_config_keep_the_setting(key, value, tmp_path):
 @each_setting
 def test_apply_adds_a_keyspace_with_the_setting(world, key, value):
     assert reported(world)[key][key] == value
-    assert plan_keyspaces({key: KeyspaceSection(**{key: value})}, reported(world), BUILT_IN) == []
+    assert plan_keyspaces({key: KeyspaceSection(**section(key))}, reported(world), BUILT_IN) == []
 
 
 @pytest.mark.parametrize("key", [key for key in EXAMPLES if key not in ("mode", *PERMANENT)])
 def test_apply_changes_the_setting_and_resets_it(world, key):
-    apply(world, "default", {key: EXAMPLES[key]})
-    assert getattr(served(world), key) == EXAMPLES[key]
-    apply(world, "default", {})
-    assert getattr(served(world), key) == getattr(Keyspace(name="default", r="quorum", w="quorum"), key)
+    name, keyspaces = "mode" if key in NEEDS else "default", world.processes["n1"].node.keyspaces
+    apply(world, name, section(key))
+    assert getattr(keyspaces[name], key) == EXAMPLES[key]
+    apply(world, name, NEEDS.get(key, {}))
+    assert getattr(keyspaces[name], key) == getattr(Keyspace(name="default", r="quorum", w="quorum"), key)
     assert served(world).preset == "R+W>N"
 
 
 def test_switch_keeps_every_setting_that_does_not_belong_to_the_mode():
-    kept = {key: value for key, value in EXAMPLES.items() if key not in ("mode", *CONSISTENCY_SETTINGS)}
+    kept = {key: value for key, value in EXAMPLES.items() if key not in ("mode", *NEEDS, *CONSISTENCY_SETTINGS)}
     world = cluster("ap", partitions=1, values={}, **kept)
     switch(world)
     assert (served(world).mode, {key: getattr(served(world), key) for key in kept}) == ("cp", kept)
@@ -119,7 +127,7 @@ def test_dump_advises_a_command_that_adds_the_keyspace_with_the_setting(world, k
     command_line = re.fullmatch(r"add it \((.*)\)", dumps.advice(key))[1]
     assert requested_by(command_line, monkeypatch)[key] == value
     if key not in ("mode", *PERMANENT):
-        options = command_line.removeprefix(f"kvbus keyspace add {key} --mode ap")
+        options = command_line.removeprefix(f"kvbus keyspace add {key} --mode {section(key).get('mode', 'ap')}")
         assert requested_by(f"kvbus keyspace set {key} {options}", monkeypatch)[key] == value
 
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from struct import Struct
 from typing import NamedTuple
+from zlib import crc32
 
 from kvbus.consensus.group import Group, Role
 from kvbus.consensus.log import GroupLog
@@ -188,8 +189,8 @@ class Histories:
     def read(self, keyspace: Keyspace, positions: Positions, prefix: bytes) -> HistoryPage:
         """See :meth:`kvbus.core.history.KeepsHistory.read_history`."""
         page, group_ids, room_bytes = HistoryPage(), [*positions], _PAGE_BYTES
-        # Each page begins with another group, so that a busy group cannot starve the others.
-        first = hash(tuple(filter(None, positions.values()))) % len(group_ids)
+        # The positions choose the first group at random, so that a busy group cannot starve the others.
+        first = crc32(b"%d" % sum(filter(None, positions.values()))) % len(group_ids)
         for group_id in group_ids[first:] + group_ids[:first]:
             try:
                 room_bytes = self._read_group(keyspace, group_id, positions, prefix, page, room_bytes)

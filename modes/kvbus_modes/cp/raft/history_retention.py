@@ -95,8 +95,9 @@ class HistoryRetention:
             for key, stored in self._histories.markers(group).items():
                 keep_ms, marker = retentions.get(space_of_key(key), 0), stored or Marker()
                 if keep_ms and not marker.started_ms:
-                    # A member without the feature would apply the marker, but record nothing.
-                    if context.all_support(HISTORY_MS):
+                    # A member without the feature would apply the marker, but record nothing. If the document
+                    # lists the feature, no such member can connect.
+                    if HISTORY_MS in context.topology.state.features or context.all_support(HISTORY_MS):
                         writes[key] = marker._replace(started_ms=wall_ms).encode()
                 elif marker.started_ms and not keep_ms:
                     writes[key] = marker._replace(started_ms=0).encode()

@@ -1,0 +1,203 @@
+"""The rules by which a replica records a history, checks a position, and maintains the marker as a leader."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvbus.consensus.group import Role
+from kvbus.consensus.messages import AppendResponse
+from kvbus.core.keyspace import Keyspace
+from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
+from kvbus_modes.cp.raft import history_retention
+from kvbus_modes.cp.raft.entries import Change
+from kvbus_modes.cp.raft.history import Histories, Marker, _check_position
+from kvbus_modes.cp.raft.history_retention import HistoryRetention
+from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
+from tests.unit.consensus.stepped_replica import GROUP, leader_with_commit
+from tests.unit.cp.stores import group_store
+
+NOW_MS, KEEP_MS = 1_700_000_000_000, 60_000
+KEYSPACE = Keyspace(name="default", mode="cp", history_ms=KEEP_MS)
+OTHER = Keyspace(name="other", mode="cp")
+HEAD = KEYSPACE.engine_head(GROUP)
+RECORD_BYTES = 78 + len(b"key") + len(b"value")
+
+
+class Leader:
+    """A leader whose entries are applied only on request. Its clocks are ``wall_ms`` and ``unconfirmed_ms``."""
+
+    def __init__(self):
+        self.replica, self.term = leader_with_commit()
+        self.group, self.engine, self.wall_ms, self.unconfirmed_ms = self.replica.group, self.replica.engine, NOW_MS, 0
+        topology = SimpleNamespace(
+            partitions=4, raft_group_of=range(4), origin_spaces={}, state=SimpleNamespace(features=())
+        )
+        self.context = SimpleNamespace(
+            engine=self.engine,
+            topology=topology,
+            keyspaces={"default": KEYSPACE, "other": OTHER},
+            all_support=lambda feature: True,
+            confirmed_ms=lambda wall_ms: wall_ms - self.unconfirmed_ms,
+        )
+        store = group_store(self.engine, [KEYSPACE, OTHER], topology)
+        self.histories = Histories(self.context, {GROUP: self.group}, store, pytest.fail)
+        self.retention = HistoryRetention(self.context, self.histories, pytest.fail)
+
+    def maintain(self, after_ms=1000):
+        """Propose the entries of one step, and return their number."""
+        self.wall_ms += after_ms
+        entries, _ = self.retention.poll([self.group], self.wall_ms / 1000, self.wall_ms)
+        for _, entry in entries:
+            self.replica.propose(entry)
+        return len(entries)
+
+    def put(self, *keys):
+        self.replica.propose(Change(keys, [b"value"] * len(keys), [None] * len(keys), self.wall_ms).encode())
+
+    def apply(self):
+        log = self.group.log
+        self.replica.commit()
+        self.replica.hear(1, AppendResponse(self.term, log.last_index, True))
+        records = self.histories.apply(GROUP, log, log.last_index).records
+        self.engine.raft_log.apply(GROUP, log.last_index, [*records], [*records.values()])
+
+    def marker(self):
+        return next(iter(self.histories.markers(self.group).values()))
+
+    def keys(self):
+        return self.histories.read(
+            KEYSPACE, {GROUP: self.marker().floor << 20 | self.marker().started_ms % (1 << 20)}, b""
+        ).keys
+
+
+def recording():
+    leader = Leader()
+    leader.maintain()
+    leader.apply()
+    return leader
+
+
+def test_recording_starts_and_ends_at_the_markers_entries_within_one_batch():
+    leader = Leader()
+    leader.put(HEAD + b"before")
+    leader.apply()
+    leader.maintain()
+    leader.put(HEAD + b"first", OTHER.engine_head(GROUP) + b"foreign")
+    leader.apply()
+    assert leader.keys() == [b"first"]
+    leader.context.keyspaces = {"default": Keyspace(name="default", mode="cp")}
+    leader.maintain()
+    leader.put(HEAD + b"after")
+    leader.apply()
+    assert len([*leader.histories.records(next(iter(leader.histories.markers(leader.group))), 0)]) == 1
+
+
+def test_leader_applies_inherited_entries_and_its_own_proposal_before_the_next_step():
+    leader = Leader()
+    leader.put(HEAD + b"inherited")
+    assert leader.maintain() == 0
+    leader.apply()
+    assert [leader.maintain(), leader.maintain()] == [1, 0]
+
+
+@pytest.mark.parametrize(("features", "count"), [((), 0), (("history_ms",), 1)])
+def test_history_waits_for_a_member_that_may_lack_the_feature(features, count):
+    leader = Leader()
+    leader.context.all_support, leader.context.topology.state.features = lambda feature: False, features
+    assert leader.maintain() == count
+
+
+def test_record_stays_until_its_retention_has_certainly_passed():
+    leader = recording()
+    leader.put(HEAD + b"key")
+    leader.apply()
+    leader.unconfirmed_ms = 1000
+    assert [leader.maintain(KEEP_MS), leader.maintain(1000)] == [0, 1]
+    leader.apply()
+    assert (leader.keys(), leader.marker().floor) == ([], leader.group.log.last_index - 1)
+
+
+def test_long_backlog_is_trimmed_in_steps_without_a_pause(monkeypatch):
+    monkeypatch.setattr(history_retention, "_STEP_BYTES", 1)
+    leader = recording()
+    leader.put(HEAD + b"a")
+    leader.put(HEAD + b"b")
+    leader.apply()
+    leader.maintain(KEEP_MS + 5000)
+    leader.apply()
+    assert (leader.keys(), leader.retention.lag_ms) == ([b"b"], 5000)
+    assert (leader.maintain(0), leader.retention.lag_ms) == (1, None)
+
+
+def test_size_is_the_same_after_the_state_is_read_again():
+    leader = recording()
+    for key in (b"old", b"new"):
+        leader.put(HEAD + key)
+        leader.apply()
+        leader.maintain(KEEP_MS // 2)
+    leader.apply()
+    cached = leader.histories.sizes(leader.wall_ms)
+    leader.histories.forget()
+    assert cached == leader.histories.sizes(leader.wall_ms) == {"default": (RECORD_BYTES, KEEP_MS // 2000)}
+
+
+def test_entries_whose_records_were_not_stored_count_only_once():
+    leader = recording()
+    leader.put(HEAD + b"key")
+    leader.histories.apply(GROUP, leader.group.log, leader.group.log.last_index)
+    leader.apply()
+    assert leader.histories.sizes(leader.wall_ms)["default"].size_bytes == RECORD_BYTES
+
+
+def test_unreadable_marker_stops_only_a_cluster_that_may_have_a_history(monkeypatch):
+    def corrupt(engine, keys):
+        raise CorruptionError("a block is corrupt")
+
+    leader = Leader()
+    leader.put(HEAD + b"key")
+    monkeypatch.setattr(type(leader.engine), "multi_get", corrupt)
+    for keyspaces, features in (({"default": KEYSPACE}, ()), ({}, ("history_ms",))):
+        leader.context.keyspaces, leader.context.topology.state.features = keyspaces, features
+        with pytest.raises(CorruptionError):
+            leader.apply()
+    leader.context.topology.state.features = ()
+    leader.apply()
+    assert leader.group.log.applied_index == leader.group.log.last_index
+
+
+def test_history_key_in_an_unapplied_entry_is_not_taken_for_a_receipt():
+    leader = recording()
+    (marker_key, _) = leader.histories.markers(leader.group)
+    receipts = ReceiptKeys(4, stored_hours=lambda *bounds: stored_hours(leader.engine, *bounds))
+    candidates = receipts.candidates(HEAD, b"id", NOW_MS, [marker_key + bytes(8)])
+    assert candidates == ReceiptKeys(4).candidates(HEAD, b"id", NOW_MS)
+
+
+STARTED, ENDED = Marker(started_ms=7, floor=5), Marker(floor=5)
+
+
+@pytest.mark.parametrize(
+    ("role", "marker", "index", "tag", "outcome"),
+    [
+        (Role.FOLLOWER, STARTED, None, 0, (11, 7)),
+        (Role.FOLLOWER, ENDED, None, 0, NoQuorum),
+        (Role.FOLLOWER, STARTED, 5, 7, (5, 7)),
+        (Role.FOLLOWER, STARTED, 4, 7, "too_old"),
+        (Role.FOLLOWER, STARTED, 99, 7, (99, 7)),
+        (Role.FOLLOWER, STARTED, 10, 8, "restarted"),
+        (Role.FOLLOWER, ENDED, 10, 0, "restarted"),
+        (Role.FOLLOWER, STARTED, 13, 8, NoQuorum),
+        (Role.LEADER, STARTED, 12, 8, NoQuorum),
+        (Role.LEADER, STARTED, 13, 8, "restarted"),
+        (Role.LEADER, ENDED, 13, 8, NoQuorum),
+    ],
+)
+def test_position_is_lost_only_if_the_replica_is_not_behind_it(role, marker, index, tag, outcome):
+    group = SimpleNamespace(role=role, commit_index=11, log=SimpleNamespace(applied_index=10, last_index=12))
+    try:
+        result = _check_position(group, marker, None if index is None else index << 20 | tag)
+    except HistoryLost as error:
+        result = error.details["cause"]
+    except NoQuorum:
+        result = NoQuorum
+    assert result == outcome
