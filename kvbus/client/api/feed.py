@@ -6,7 +6,7 @@ Source: PROTOCOL.md, "Change feeds".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from struct import Struct, iter_unpack, pack
 from typing import Any, Generic, NamedTuple, TypeVar, cast
@@ -28,7 +28,7 @@ from kvbus.client.api.watch import (
 )
 from kvbus.client.replies import Fields
 from kvbus.core.history import history_lost
-from kvbus.errors import BadRequest, ClientError, Unsupported
+from kvbus.errors import BadRequest, ClientError, StaleEpoch, Unsupported
 from kvbus.rejections import rejected_field
 
 C = TypeVar("C")
@@ -65,20 +65,19 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
         self._origin, self._saved = (None, []) if after is None else _decode_cursor(after, self.prefix)
         # Each group's position after the newest batch. It is None until a node has reported the current one.
         self._positions: dict[int, int | None] = {}
+        self._has_reply = False
 
     def poller(
         self, state: WatchState, source: Source, topology: Fields, clock: Callable[[], float], *, is_resumed: bool
     ) -> NodeFeed:
         """Return the logic that polls one node."""
         size = group_size(topology, self.params.keyspace)
-        if not self._positions:
-            groups = sorted(
-                {each - each % size for each in needed_partitions(topology, self.params.keyspace, self.prefix)}
-            )
-            if self._saved and len(self._saved) != len(groups):
-                self.fail(history_lost("replaced"))
-            self._positions = dict.fromkeys(groups) | dict(zip(groups, self._saved, strict=False))
-        return NodeFeed(self, source, sorted({each - each % size for each in source.partitions}), clock)
+        if not self._has_reply:
+            # The topology may come from a node that does not know the keyspace yet, so only a reply confirms it.
+            needed = _groups_of(needed_partitions(topology, self.params.keyspace, self.prefix), size)
+            saved = self._saved if len(self._saved) == len(needed) else [None] * len(needed)
+            self._positions = dict(zip(needed, saved, strict=True))
+        return NodeFeed(self, source, _groups_of(source.partitions, size), clock)
 
     def fail(self, error: ClientError) -> None:
         """Stop the feed with an error, unless it has stopped already."""
@@ -90,11 +89,19 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
         after = tuple((group, position) for group in groups if (position := self._positions.get(group)) is not None)
         return {"after": after} if self._origin is None else {"after": after, "origin": self._origin}
 
-    def add_reply(self, reply: Mapping[str, Any]) -> None:
+    def add_reply(self, groups: list[int], reply: Mapping[str, Any]) -> None:
         """Advance the positions, and add a batch if all of them are known.
 
         The first batch of a feed without a cursor has no changes, because the caller's scan finds their effects.
+
+        Raises:
+            ClientError: The groups in the reply do not match those of the request or of the cursor.
         """
+        if [group for group, _ in reply["after"]] != groups:
+            raise StaleEpoch("the node has other Raft groups than the topology; refresh the topology")
+        if self._saved and len(self._saved) != len(self._positions):
+            raise history_lost("replaced")
+        self._has_reply = True
         self._origin, changes = self._origin or tuple(reply["origin"]), list[Change]()
         if tuple(reply["origin"]) != self._origin:
             # Two nodes have answered first requests with different topologies. The next request settles that.
@@ -133,9 +140,13 @@ class NodeFeed:
             fields = cast("Options", tuple({**resume, **fixed, "wait_ms": wait_ms}.items()))
             options = {"deadline_ms": wait_ms + POLL_MARGIN_MS}
             (reply,) = yield [requests.node_request(Operation, feed.params, "watch", fields, options)]
-            feed.add_reply(cast("Fields", reply))
+            feed.add_reply(self._groups, cast("Fields", reply))
             if feed.resume_fields(self._groups)["after"]:
                 self.current_at, wait_ms = sent_at, int(beat_seconds * 1000)
+
+
+def _groups_of(partitions: Iterable[int], size: int) -> list[int]:
+    return sorted({partition - partition % size for partition in partitions})
 
 
 def _decode_cursor(cursor: object, prefix: bytes) -> tuple[tuple[int, ...], list[int]]:

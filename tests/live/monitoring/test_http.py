@@ -37,6 +37,8 @@ FAMILIES = {
     "kvbus_background_cpu_seconds": "counter",
     "kvbus_keyspace_stored_bytes": "gauge",
     "kvbus_keyspace_quota_bytes": "gauge",
+    "kvbus_keyspace_history_bytes": "gauge",
+    "kvbus_keyspace_history_age_seconds": "gauge",
     "kvbus_lost_partitions": "gauge",
     "kvbus_incomplete_partitions": "gauge",
     "kvbus_bad_requests": "counter",

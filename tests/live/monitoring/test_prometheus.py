@@ -48,6 +48,7 @@ def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
     dead, cut_off, link = ("KvbusMemberDown", "n3"), ("KvbusMemberDown", "n1"), ("KvbusLinkDown", "n1")
     failures = ("KvbusQuorumFailures", "")
     settings = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\nquota_bytes = "1GiB"\n'
+    settings += '[keyspaces.fed]\nmode = "cp"\nhistory_ms = 60000\n'
     with local_cluster(tmp_path / "cluster", settings=settings) as cluster:
         prometheus = Prometheus(tmp_path / "prometheus", cluster)
         try:

@@ -13,6 +13,7 @@ import pytest
 from kvbus import BadRequest, ChangeBatch, Client, HistoryLost, InvalidValue, ItemChange, Unsupported
 from kvbus.cli.status.command import _draw_keyspaces, status_report
 from kvbus.client.api.feed import ChangeFeed
+from kvbus.client.machine.watches import Watches
 from kvbus.runtime.metrics import _keyspace_metrics
 from kvbus.wire import request_options
 from tests.feed_guide import ADD_KEYSPACE, PROGRAM
@@ -110,6 +111,26 @@ def test_cursor_of_a_busier_cluster_is_lost_at_once(single):
         assert consumer.loss() == "restarted"
 
 
+@pytest.mark.parametrize("placement", ["keys", "tags"])
+def test_topology_from_a_node_that_lacks_the_keyspace_does_not_lose_the_cursor(placement, monkeypatch):
+    def on_description(watches, kind, outcome, original=Watches._on_description):
+        if kind == "topology" and not outdated:
+            outdated.append(outcome := {**outcome, "raft_groups": {}, "placements": {}})
+        original(watches, kind, outcome)
+
+    with cluster_with_history(1, placement=placement) as cluster:
+        consumer, outdated = Consumer(cluster, "{a}"), []
+        cluster.client().put("{a}", "1")
+        monkeypatch.setattr(Watches, "_on_description", on_description)
+        assert (consumer.read(), len(outdated)) == ([(b"{a}", b"1")], 1)
+
+
+def test_cursor_for_other_raft_groups_is_replaced(single):
+    consumer = Consumer(single, "{a}")
+    with cluster_with_history(1, placement="keys") as consumer.cluster:
+        assert consumer.loss() == "replaced"
+
+
 def test_node_without_feeds_is_named(single, monkeypatch):
     monkeypatch.setitem(request_options._FIELDS, "watch", request_options._FIELDS["watch"] - {"after", "origin"})
     with pytest.raises(Unsupported, match="has no change feeds; upgrade"):
@@ -170,9 +191,13 @@ def test_feed_works_through_a_relay_and_pauses_while_nobody_reads(kvbus_cluster)
     assert sorted(each.key for batch in islice(batches, 30) for each in batch.changes) == sorted(keys)
 
 
-@pytest.mark.parametrize(("busy", "quiet"), [(b"{0}", b"{1}"), (b"{1}", b"{0}")])
+@pytest.mark.parametrize(("busy", "quiet"), [(b"{0}", b"{2}"), (b"{2}", b"{0}")])
 def test_busy_group_does_not_starve_another(single, busy, quiet):
     consumer, client, pages = Consumer(single), single.client(), 30
+    assert (
+        len({single.world.topology.raft_group_of[single.world.partition_of("default", key)] for key in (busy, quiet)})
+        == 2
+    )
     client.admin("keyspace", {"name": "default", "value_bytes": 1 << 20})
     for _ in range(pages):
         client.put(busy, bytes(600_000))

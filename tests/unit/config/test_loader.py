@@ -188,7 +188,7 @@ def test_members_may_come_from_the_environment(tmp_path: Path) -> None:
         (
             "[keyspaces.a]\nwrites = 1",
             "FILE: [keyspaces.a] writes: unknown key writes; known here: "
-            "mode, placement, typed, value_bytes, quota_bytes, r, w, availability, conflicts",
+            "mode, placement, typed, value_bytes, quota_bytes, history_ms, r, w, availability, conflicts",
         ),
         (
             "[cluster]\ninitial_members = [{ name = 'n1', perr = 'x' }]",

@@ -151,7 +151,7 @@ def test_entries_whose_records_were_not_stored_count_only_once():
 
 def test_unreadable_marker_stops_only_a_cluster_that_may_have_a_history(monkeypatch):
     def corrupt(engine, keys):
-        raise CorruptionError("a block is corrupt")
+        raise CorruptionError("a block is corrupt", "table", 0)
 
     leader = Leader()
     leader.put(HEAD + b"key")
