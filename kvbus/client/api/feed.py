@@ -153,7 +153,8 @@ def _decode_cursor(cursor: object, prefix: bytes) -> tuple[tuple[int, ...], list
     """Return the origin and the positions in a cursor."""
     if not isinstance(cursor, bytes | bytearray | memoryview):
         raise TypeError(f"after must be the bytes of a batch's cursor, or None, not {type(cursor).__name__}")
-    body, checksum = bytes(cursor[:-_CHECKSUM_BYTES]), int.from_bytes(cursor[-_CHECKSUM_BYTES:])
+    data = bytes(cast("bytes", cursor))
+    body, checksum = data[:-_CHECKSUM_BYTES], int.from_bytes(data[-_CHECKSUM_BYTES:])
     is_complete = len(body) > _HEAD.size and not (len(body) - _HEAD.size) % _POSITION_BYTES
     if not is_complete or body[0] != _VERSION or crc32(body) != checksum:
         raise BadRequest("the cursor is malformed; pass the unchanged cursor of a batch, or start without one")

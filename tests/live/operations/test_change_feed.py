@@ -125,13 +125,11 @@ def test_command_prints_each_batch_at_once_and_resumes_after_a_cursor(cluster):
     assert line["changes"] == [{"key": "key", "value": "value", "rev": rev}]
 
 
-def test_entry_that_is_larger_than_a_page_arrives_whole(cluster):
-    values = {b"key-%d" % number: Random(number).randbytes(1 << 20) for number in range(8)}
+def test_transaction_that_is_larger_than_a_page_arrives_whole(cluster):
+    values = {b"key-%d" % number: Random(number).randbytes(900_000) for number in range(2)}
     add = f"keyspace add large --mode cp --placement one --value-bytes {1 << 20} --history-ms 60000"
     subprocess.run(command(cluster, *add.split()), check=True, capture_output=True)
     with Client(cluster.addresses, keyspace="large", deadline_ms=30_000) as client, client.changes() as batches:
-        client.put_many(values)
-        received = {}
-        while len(received) < len(values):
-            received |= {change.key: change.value for change in next(batches).changes}
-    assert received == values
+        client.txn(put=values)
+        changes = next(batch.changes for batch in batches if batch.changes)
+    assert {change.key: change.value for change in changes} == values
