@@ -32,8 +32,7 @@ _FIRST_CONNECT_MS, _FIRST_HANDSHAKE_MS = 1000, 2000
 """The first attempt is short with any failure timeout, because calls may wait for it before they use another node."""
 _HANDSHAKE_ROUND_TRIPS = 4
 """A repeated attempt allows one failure timeout for each round trip of an encrypted handshake."""
-_MESSAGE_BYTES = 17 << 20
-"""A change feed returns a whole log entry, which can be a little larger than the largest request."""
+_MESSAGE_BYTES = 16 << 20
 _HIGH_WATER = 16_384
 # These are plain integers, because pyzmq's flag enums cost more than a system call.
 _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)

@@ -7,6 +7,7 @@ nodes are only paused, so the run can continue with them after the drill.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple, cast
@@ -16,6 +17,7 @@ from kvbus.backup.procedure import BackupOptions
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.backup.targets import Target, prepare_targets
 from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.history import MIN_HISTORY_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.plain_client import Fields
@@ -120,7 +122,11 @@ class Drill:
         scheduled_backup = partial(self._back_up, world, driver, keep=1, cluster="replacement")
         scheduled_backup()
         survey: Survey = _result(world, partial(driver.run, survey_members()))
-        targets = [Target(name, name, each) for name, each in salvage.keyspaces.items()]
+        # The feed workload has a shorter retention than a command can set.
+        targets = [
+            Target(name, name, replace(each, history_ms=each.history_ms and MIN_HISTORY_MS))
+            for name, each in salvage.keyspaces.items()
+        ]
         _result(world, partial(driver.run, prepare_targets(targets, survey, salvage.taken_at_ms, survey.wall_ms(0))))
         scheduled_backup()
         with world.client() as client:
