@@ -58,7 +58,7 @@ class Leader:
         log = self.group.log
         self.replica.commit()
         self.replica.hear(1, AppendResponse(self.term, log.last_index, True))
-        records = self.histories.apply(GROUP, log, log.last_index).records
+        records = self.histories.apply(GROUP, log, log.last_index, self.engine.multi_get).records
         self.engine.raft_log.apply(GROUP, log.last_index, [*records], [*records.values()])
 
     def marker(self):
@@ -144,7 +144,7 @@ def test_size_is_the_same_after_the_state_is_read_again():
 def test_entries_whose_records_were_not_stored_count_only_once():
     leader = recording()
     leader.put(HEAD + b"key")
-    leader.histories.apply(GROUP, leader.group.log, leader.group.log.last_index)
+    leader.histories.apply(GROUP, leader.group.log, leader.group.log.last_index, leader.engine.multi_get)
     leader.apply()
     assert leader.histories.sizes(leader.wall_ms)["default"].size_bytes == RECORD_BYTES
 

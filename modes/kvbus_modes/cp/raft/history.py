@@ -30,6 +30,7 @@ from kvbus.store.engine_ranges import iterate
 from kvbus_modes.cp.raft.entries import REVISION_BYTES, Applied, Change, apply, decode, is_touch, read_record, time_of
 from kvbus_modes.cp.raft.group_store import GroupStore
 
+_GetRecords = Callable[[Sequence[bytes]], Sequence[bytes | None]]
 _INDEX = Struct(">Q")
 _MARKER = Struct("<QQQ")
 _RECORD_HEAD = Struct("<QQ")
@@ -95,24 +96,26 @@ class Histories:
         """Read the markers again, because the keyspaces have changed or a write was rolled back."""
         self._cache.clear()
 
-    def apply(self, group_id: int, log: GroupLog, last: int) -> Applied:
+    def apply(self, group_id: int, log: GroupLog, last: int, get_records: _GetRecords) -> Applied:
         """Compute the effects of a log's entries up to index ``last``, including their records in the histories."""
         first, states = log.applied_index + 1, self._states(group_id, log)
         entries = log.entries(first, last)
-        applied = None if any(states.values()) else apply(entries, first, self._engine.multi_get)
+        applied = None if any(states.values()) else apply(entries, first, get_records)
         if applied is None or not applied.records.keys().isdisjoint(states):
             # The states change before the records are stored, and an error may come in between.
             del self._cache[group_id]
-            applied = self._apply_and_record(entries, first, states)
+            applied = self._apply_and_record(entries, first, states, get_records)
         self._cache[group_id] = log, last, states
         return applied
 
-    def _apply_and_record(self, entries: Sequence[bytes], first: int, states: _States) -> Applied:
+    def _apply_and_record(
+        self, entries: Sequence[bytes], first: int, states: _States, get_records: _GetRecords
+    ) -> Applied:
         result = Applied({}, [])
         records, has_expiries = result.records, False
 
         def current(keys: Sequence[bytes]) -> list[bytes | None]:
-            return [records.get(key, each) for key, each in zip(keys, self._engine.multi_get(keys), strict=True)]
+            return [records.get(key, each) for key, each in zip(keys, get_records(keys), strict=True)]
 
         for index, entry in enumerate(entries, first):
             applied = apply([entry], index, current)
@@ -141,7 +144,7 @@ class Histories:
         entry: bytes,
         index: int,
         applied: Applied,
-        previous: Callable[[Sequence[bytes]], Sequence[bytes | None]],
+        previous: _GetRecords,
     ) -> bytes | None:
         """Return an entry with the changes that ``entry`` has made in one keyspace, or None if there are none."""
         records = applied.records
