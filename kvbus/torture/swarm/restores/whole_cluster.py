@@ -2,7 +2,7 @@
 
 With ``kvbus adopt``, the operator first forgets the node that boots last, and the others must refuse it. The restored
 cluster then suffers further faults (:mod:`.aftermath`), and is restored a second time. A cluster of three may also be
-restored without that command, and two of its nodes must then serve.
+restored without that command, and two of its nodes must then serve, once a reported loss has been accepted.
 """
 
 from __future__ import annotations
@@ -120,6 +120,10 @@ class ClusterRestore:
     def _check(self, members: list[str], highest_rev: int) -> Iterator[str]:
         world, needed = self._world, len(members) - (not self._adopts)
         world.timeline.run(0 if self._adopts else _SETTLE_SECONDS)
+        if not self._adopts and any(world.processes[name].topology.lost_groups for name in members):
+            # One image has revealed the rollback of both others, so their Raft groups wait for the operator.
+            world.change_members("admin.accept_loss", {})
+            world.timeline.run(_SETTLE_SECONDS)
         world.timeline.poll(_RECOVERY_SECONDS, lambda: len(self._ready(members)) >= needed)
         if len(ready := self._ready(members)) < needed:
             yield f"only {ready} of {members} became ready after the restore"
