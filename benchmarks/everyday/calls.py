@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from functools import cached_property
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import redis
 
@@ -63,7 +63,7 @@ class Calls:
             "Redis: GET": lambda: self._redis.get(self._name()),
             "Redis: SET": lambda: self._redis.set(self._name(), json.dumps(self._value), px=self._options["ttl_ms"]),
             "Redis: MGET of 100": lambda: self._redis.mget([self._name() for _ in range(100)]),
-            "Redis: SCAN of one tenant": lambda: self._redis.scan(0, f"{self._tenant()[0]}/*", 1000),
+            "Redis: SCAN of one tenant": lambda: cast("Any", self._redis).scan(0, f"{self._tenant()[0]}/*", 1000),
             "HTTP: get": lambda: self._fetch(f"/d/%7B{self._tenant()[0]}%7D%23%25d{7:020}%23"),
             "HTTP: list one tenant": lambda: self._fetch(f"?with_values=true&prefix=d/%7B{self._tenant()[0]}%7D"),
         }

@@ -132,7 +132,7 @@ class Workload:
             case "get", "batch":
                 run(client.get_many, keys, raise_on_error=True)
             case "list", _:
-                items: list[object] = run(list, run(self._records.items, (tag,) if load == "tag" else ()))
+                items = run(list[object], run(self._records.items, (tag,) if load == "tag" else ()))
                 assert len(items) == _KEYS_PER_REQUEST[load]
             case _:
                 assert op == "txn"
