@@ -42,13 +42,15 @@ def _quorum_text(keyspace: Mapping[str, object], size: str) -> str:
 
 
 def read_guarantee(keyspace: Mapping[str, object], replicas: ReplicaSet) -> str:
-    """Describe the data that a read is guaranteed to see if it reaches its quorum among a key's ``replicas``."""
+    """Describe the data that a read is guaranteed to see among a key's ``replicas``."""
+    # With best-effort quorums, a read or a write also succeeds on too few replicas, and the two then need not overlap.
+    exception = "" if keyspace.get("availability") == "quorum" else ", unless either is degraded"
     r, w = cast("int | str", keyspace["r"]), cast("int | str", keyspace["w"])
     dcs = list(replicas.dc_masks)
     if all(_quorums_overlap(_clauses(r, replicas, a), _clauses(w, replicas, b)) for a in dcs for b in dcs):
-        return "the last write"
+        return f"the last write{exception}"
     if len(dcs) > 1 and all(_quorums_overlap(_clauses(r, replicas, dc), _clauses(w, replicas, dc)) for dc in dcs):
-        return "the last write in its data centre"
+        return f"the last write in its data centre{exception}"
     if len(dcs) > 1 and all(
         _quorums_overlap(_local_clauses(r, replicas, dc), _local_clauses(w, replicas, dc)) for dc in dcs
     ):

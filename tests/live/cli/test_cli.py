@@ -238,7 +238,8 @@ def test_status_asks_each_node_and_ring_shows_all_partitions(cluster: LocalClust
     assert all(sorted(row) == cluster.names for row in ring["owners"])
     assert [node["replicas"] for node in ring["nodes"]] == [64, 64, 64]
     assert "63: n" in kvbus(cluster, "ring").stdout
-    assert re.search(r"default +AP +2 of 3 +2 of 3 +the last write +degraded", kvbus(cluster, "status").stdout)
+    status = kvbus(cluster, "status").stdout
+    assert re.search(r"default +AP +2 of 3 +2 of 3 +the last write, unless either is degraded +degraded", status)
 
 
 def test_check_reports_ok_or_its_findings(tmp_path: Path) -> None:

@@ -62,7 +62,7 @@ def test_installed_modes_work_with_the_cluster_commands(kvbus, tmp_path):
     status = run_kvbus("status", "--dir", str(tmp_path / "cluster")).stdout
     assert row(status, "default") == row(status, "copy") == "PRIMARY 1 of 1 1 of 1 the last write rejected"
     assert row(status, "old") == "RELEASED unknown unknown unknown unknown"
-    assert row(status, "carts") == "AP 2 of 3 2 of 3 the last write degraded"
+    assert row(status, "carts") == "AP 2 of 3 2 of 3 the last write, unless either is degraded degraded"
     keyspaces = json.loads(kvbus("status", "-o", "json"))["keyspaces"]
     assert [(keyspaces[name]["n"], keyspaces[name]["r"]) for name in ("copy", "old", "carts")] == [
         (1, None),

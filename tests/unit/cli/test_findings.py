@@ -186,7 +186,15 @@ def test_clock_that_differs_from_the_majority_is_reported(ahead: tuple[float, ..
 )
 def test_read_guarantee_is_described_from_r_and_w(r: int | str, w: int | str, by_dc: dict[str, int], sees: str) -> None:
     nodes = [{"dc": dc} for dc, count in by_dc.items() for _ in range(count)]
-    assert read_guarantee({"mode": "ap", "r": r, "w": w}, replica_set(range(len(nodes)), nodes)) == sees
+    keyspace = {"mode": "ap", "r": r, "w": w, "availability": "quorum"}
+    assert read_guarantee(keyspace, replica_set(range(len(nodes)), nodes)) == sees
+
+
+@pytest.mark.parametrize("dcs", ["aaa", "aaabbb"])
+def test_best_effort_quorums_do_not_promise_the_last_write(dcs):
+    keyspace = {"mode": "ap", "r": "local_quorum", "w": "local_quorum", "availability": "always"}
+    replicas = replica_set(range(len(dcs)), [{"dc": dc} for dc in dcs])
+    assert read_guarantee(keyspace, replicas).endswith(", unless either is degraded")
 
 
 @pytest.mark.parametrize(
