@@ -54,6 +54,7 @@ class Scan(_Request):
 
     Attributes:
         partitions: The number of consecutive partitions that may be read.
+        with_values: If False, a local read saves copying, and returns whole records in place of the values.
     """
 
     is_write: ClassVar[bool] = False
@@ -61,6 +62,7 @@ class Scan(_Request):
     prefix: bytes
     limit: int
     partitions: int
+    with_values: bool = True
 
     def rows(self) -> Rows:
         limit = b"%b%d" % (_RESUMABLE, self.limit)
@@ -76,6 +78,7 @@ class OrderedScan(_Request):
     high: bytes
     limit: int
     reverse: bool
+    with_values: bool = True
 
     def rows(self) -> Rows:
         return "scan", [self.low], [self.high], [b"%b%d" % (_BACKWARDS if self.reverse else _FORWARDS, self.limit)], 0
