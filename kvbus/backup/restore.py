@@ -29,7 +29,7 @@ from kvbus.backup.targets import (
     prepare_targets,
     quorums_overlap,
     record_restore,
-    restore_quotas,
+    restore_late_settings,
     with_overlapping_quorums,
 )
 from kvbus.client import AsyncClient
@@ -142,7 +142,7 @@ class Restore:
             except asyncio.CancelledError:
                 self.warn(f"interrupted; {_ADVICE}")
                 raise
-        await driver.run(restore_quotas(targets, survey, self.warn))
+        await driver.run(restore_late_settings(targets, survey, self.warn))
         return counts
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:
@@ -174,7 +174,8 @@ class Restore:
 
         Return the targets, with a higher value limit where a new keyspace needs one. Also return the disk space
         for the selected keys with and without compression, except in keyspaces where they may replace existing keys.
-        The last result names the targets for which the backup has a key with the prefix.
+        A history needs that space once more. The last result names the targets for which the backup has a key with the
+        prefix.
         """
         selected = set[str]()
         pages, needed_bytes = self._pages(), {target.name: 0 for target in self.targets}
@@ -193,10 +194,12 @@ class Restore:
                     for key, value, expiry_ms in zip(page.keys, page.values, page.expiries_ms, strict=True)
                     if key.startswith(self.prefix) and not 0 < expiry_ms <= now_ms
                 ]
-                if rows and not (is_merge and target.name in survey.keyspaces):
-                    mode = survey.keyspaces.get(target.name, {}).get("mode", target.backup.mode)
+                existing = survey.keyspaces.get(target.name, {})
+                copies = int(not (is_merge and existing)) + bool(existing.get("history_ms") and not self.if_absent)
+                if rows and copies:
+                    mode = existing.get("mode", target.backup.mode)
                     for compresses in size_bytes:
-                        size_bytes[compresses] += _table_bytes(rows, mode, compresses=compresses)
+                        size_bytes[compresses] += copies * _table_bytes(rows, mode, compresses=compresses)
                 limits = Limits(value_bytes=value_bytes).in_keyspace(_value_bytes(target, survey))
                 sizes = [_oversize_bytes(target, value, limits) for _, value in rows]
                 needed_bytes[target.name] = max([needed_bytes[target.name], *sizes])

@@ -15,9 +15,10 @@ from kvbus.backup.steps import AdminRequest, Procedure, Sleep
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.core.backup.revisions import next_rev_base
 from kvbus.core.capabilities import default_capabilities
-from kvbus.core.keyspace_settings import non_default_settings
+from kvbus.core.keyspace_settings import non_default_settings, option_words
 from kvbus.errors import BadRequest, ClientError, NoQuorum, UnknownKeyspace, UnknownOp, Unsupported
 
+_LATE_SETTINGS = ("quota_bytes", "history_ms")
 _DEADLINE_MS = 15_000
 _POLLS, _POLL_SECONDS = 40, 0.25
 
@@ -142,26 +143,29 @@ def record_restore(names: Sequence[str], prefix: bytes) -> Procedure[bool]:
 
 
 def creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
-    """Return the fields of the request that adds a keyspace with the settings in ``backup``, except for its quota."""
+    """Return the fields of the request that adds a keyspace with the settings in ``backup``, except for late ones."""
     fields = {"mode": backup.mode, **backup.settings, **non_default_settings(backup)}
-    fields.pop("quota_bytes", None)
+    for key in _LATE_SETTINGS:
+        fields.pop(key, None)
     if backup.typed:
         fields.pop("conflicts", None)
     return fields
 
 
-def restore_quotas(targets: Sequence[Target], before: Survey, warn: Callable[[str], object]) -> Procedure[None]:
-    """Set the quotas of the keyspaces that a restore has created, after it has written their keys.
+def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Callable[[str], object]) -> Procedure[None]:
+    """Set the quotas and histories of the keyspaces that a restore has created, after it has written their keys.
 
-    A quota would otherwise stop the restore of a keyspace that was above it, or that now has fewer nodes.
+    A quota would otherwise stop the restore of a keyspace that was above it, or that now has fewer nodes. A history
+    would store every value a second time.
     """
     for name, _, backup in targets:
-        if backup.quota_bytes and name not in before.keyspaces:
-            fields = {"name": name, "quota_bytes": backup.quota_bytes}
-            reply = yield AdminRequest(next(iter(before.replies)), "keyspace", fields, _DEADLINE_MS)
+        late = {key: value for key, value in non_default_settings(backup).items() if key in _LATE_SETTINGS}
+        if late and name not in before.keyspaces:
+            reply = yield AdminRequest(next(iter(before.replies)), "keyspace", {"name": name, **late}, _DEADLINE_MS)
             if isinstance(reply, ClientError):
-                command = f"kvbus keyspace set {name} --quota {backup.quota_bytes}"
-                warn(f"keyspace {name} may lack its quota ({reply.message}); to set it, run: {command}")
+                command = f"kvbus keyspace set {name} {' '.join(option_words(late))}"
+                setting = "quota" if backup.quota_bytes else "history"
+                warn(f"keyspace {name} may lack its {setting} ({reply.message}); to set it, run: {command}")
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:

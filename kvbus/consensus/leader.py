@@ -306,6 +306,10 @@ class LeaderState:
         """Return whether the no-op entry is durable here, and a quorum has acknowledged a heartbeat of this term."""
         return self._log.durable_index >= self.noop_index and self._confirmed_round() > 0
 
+    def has_confirmed(self, round_number: int) -> bool:
+        """Return whether a quorum has acknowledged that heartbeat round, so no later term had a leader before it."""
+        return self._confirmed_round() >= round_number
+
     def new_learners(self) -> list[Progress]:
         """Return the learners for which no promotion entry has been appended yet."""
         return [

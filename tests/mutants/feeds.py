@@ -11,7 +11,9 @@ from tests.mutants.planting import Mutant, edit_method, replace_function
 def ignores_the_floor() -> None:
     """A node serves a cursor whose next records have been trimmed."""
     original = history._check_position
-    replace_function(original, lambda group, marker, position: original(group, marker._replace(floor=0), position))
+    replace_function(
+        original, lambda group, marker, *rest, **named: original(group, marker._replace(floor=0), *rest, **named)
+    )
 
 
 def repeats_the_last_entry() -> None:

@@ -207,6 +207,7 @@ class WatchHandler:
         if tick.now >= self._idle_at and not self._waiting:
             self._change_log.set_recording(False)
             self._idle_at = self._wake_at = inf
+            self._was_leaderless = {}
         if self._wake_at < inf:
             out.wake(self._wake_at)
 
@@ -288,11 +289,14 @@ class WatchHandler:
     def _answer_feed(self, watch: Watch, feed: FeedRequest, now: float, out: Effects) -> bool:
         try:
             page = feed.read(self._keyspaces[watch.keyspace.name], watch.prefix)
-            if not (page.keys or page.is_full):
-                if now < watch.deadline:
-                    return False
-                if leaderless := watch.partition_prefixes.partitions & self._leaderless(watch.keyspace):
-                    raise _no_leader(leaderless)
+            if not (page.keys or page.is_full) and now < watch.deadline:
+                return False
+            leaderless = watch.partition_prefixes.partitions & self._leaderless(watch.keyspace)
+            # A replica without a leader may have diverged. Changes pass only if the latest check has found a leader.
+            if page.keys or page.is_full:
+                leaderless &= self._was_leaderless.get(watch.keyspace.name, leaderless)
+            if leaderless:
+                raise _no_leader(leaderless)
         except ClientError as error:
             out.fail(watch.call, error)
         else:

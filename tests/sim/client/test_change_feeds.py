@@ -283,3 +283,13 @@ def test_program_of_the_guide_keeps_the_table_in_step_through_crashes_and_a_lost
                 guide["keep_in_step"](users, db)
             if turn in (4, 6):
                 assert dict(db.execute("SELECT * FROM users")) == {key: user.name for key, user in users.items()} != {}
+        # In another cluster, the cursor is ahead of the keyspace's revisions.
+        kvbus_cluster.client().admin("keyspace", {"name": "people", "rev_base": 10**15})
+        kvbus_cluster.sleep(2)
+        db.execute("UPDATE progress SET cursor = ?", (Consumer(kvbus_cluster, "user/", "people").cursor,))
+        with cluster_with_history(1, history_ms=0) as other:
+            other.client().admin("keyspace", {"name": "people", "mode": "cp", "history_ms": HISTORY_MS})
+            db.commits = 5
+            with pytest.raises(KeyboardInterrupt):
+                guide["keep_in_step"](other.client(keyspace="people").collection("user/", guide["User"]), db)
+        assert db.execute("SELECT * FROM users").fetchall() == []

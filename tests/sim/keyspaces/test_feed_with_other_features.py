@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from kvbus import BadRequest, ConfigError, Conflict, ReadOnly, Unauthorized, UnknownKeyspace, Unsupported
+from kvbus.backup.restore import Restore
 from kvbus.cli.status.keyspace_sizes import history_size
 from kvbus.cluster import change_requests
 from kvbus.config.data_centres import Sites
@@ -182,13 +183,75 @@ def full_disks(cluster, client, consumer, monkeypatch):
 def backups_and_dumps(cluster, client, consumer, monkeypatch):
     client.put("key", "1")
     client.put("key", "2")
-    SavedKeyspace(cluster.world).restore("copy")
+    default_space = cluster.world.keyspace("default").engine_head(0)[:4]
+    saved = SavedKeyspace(cluster.world)
+    saved.client.before["put"] = lambda: cluster.sleep(2)
+    saved.restore("copy")
+    cluster.sleep(2)
+    assert all(len(key) == 7 for key in history_keys(cluster.world, "n1") if key[:4] != default_space)
     keyspaces = client.hello()["keyspaces"]
     assert keyspaces["copy"]["history_ms"] == HISTORY_MS
     assert [entry.key for entry in client.scan(keyspace="copy")] == [b"key"]
     [[record]] = with_dump_info([[Record(b"key", (Version(b"2", None),))]], keyspaces)
     assert "history_ms" in repr(record.info)
     assert consumer.read() == [(b"key", b"1"), (b"key", b"2")]
+
+
+@row()
+def restore_needs_room_for_the_history(cluster, client, consumer, monkeypatch):
+    client.put_many(VALUES)
+    saved, sizes = SavedKeyspace(cluster.world), []
+    monkeypatch.setattr(Restore, "_check_disks", lambda self, survey, size_bytes, markers: sizes.append(size_bytes))
+    saved.restore("copy")
+    saved.restore()
+    assert sizes[1] == sizes[0] != {True: 0, False: 0}
+
+
+def roll_back_all_disks(cluster, client, consumer, monkeypatch):
+    cluster.sleep(3)
+    for name in cluster.names:
+        cluster.snapshot(name)
+    for _ in range(10):
+        client.put("{a}/lost", "1")
+    assert len(consumer.read()) == 10
+    for name in cluster.names:
+        cluster.kill(name)
+    cluster.world.skip_directory_wait()
+    for name in cluster.names:
+        cluster.roll_back(name)
+    cluster.sleep(15)
+    assert consumer.loss() == "replaced"
+
+
+row(nodes=1)(roll_back_all_disks)
+row(nodes=3)(roll_back_all_disks)
+
+
+@row(nodes=3)
+def diverged_node(cluster, client, consumer, monkeypatch):
+    def refused():
+        return refusal(ask(world, "n2", "watch", placement="tags", wait_ms=0, **start))[0]
+
+    world, start = cluster.world, present(cluster)
+    cluster.sleep(3)
+    image = world.take_image("n1")
+    world.kill("n3")
+    cluster.sleep(4)
+    for _ in range(20):
+        cluster.client("n1").put("{a}/lost", "1")
+    cluster.sleep(1)
+    world.kill("n1")
+    cluster.sleep(70)
+    assert refused() == "no_quorum", "the node cannot know whether it has diverged"
+    world.kill("n2")
+    world.roll_back("n1", image)
+    world.start("n3")
+    cluster.sleep(8)
+    cluster.client("n3").put("{a}/first", "1")
+    world.start("n2")
+    cluster.sleep(10)
+    assert world.processes["n2"].node.links.is_diverged
+    assert refused() == "shutting_down"
 
 
 @row()
@@ -308,18 +371,26 @@ def permissions(cluster, client, consumer, monkeypatch):
 
 @row(nodes=3)
 def upgrading(cluster, client, consumer, monkeypatch):
+    def list_history(requests, document, original=change_requests.ChangeRequests.list_history):
+        return document if old and requests._links.me == document.named("n3") else original(requests, document)
+
     old, world = run_old_version(monkeypatch, "n3"), cluster.world
+    monkeypatch.setattr(change_requests.ChangeRequests, "list_history", list_history)
     with SimulatedCluster(3, {"default": world.keyspace("default")}) as mixed, mixed.client() as client:
         with pytest.raises(Unsupported, match="history_ms; upgrade kvbus on n3"):
             client.admin("keyspace", {"name": "other", "mode": "cp", "history_ms": HISTORY_MS})
-        # The simulated old member still has the code of a leader, which a real one lacks.
         mixed.kill("n3")
         mixed.sleep(5)
-        assert len(history_keys(mixed.world, "n1")) < len(history_keys(world, "n1"))
+        assert history_keys(mixed.world, "n1") == []
         old.clear()
         mixed.start("n3")
         mixed.sleep(5)
         assert history_keys(mixed.world, "n1") == history_keys(world, "n1")
+        mixed.kill("n3")
+        old.add("n3")
+        mixed.start("n3")
+        mixed.sleep(5)
+        assert mixed.world.processes["n1"].node.links.reachable() == 0b011, "the old version cannot return"
     member = {
         "name": "n9",
         **{each: f"tcp://127.0.0.1:{at}" for at, each in enumerate(("client", "peer", "gossip"), 1)},

@@ -9,7 +9,7 @@ from typer.main import get_command
 
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.survey import survey_members
-from kvbus.backup.targets import Target, prepare_targets, restore_quotas
+from kvbus.backup.targets import Target, prepare_targets, restore_late_settings
 from kvbus.cli.cluster import keyspace as commands
 from kvbus.config.keyspace_plan import plan_keyspaces, setting_text
 from kvbus.config.loader import load_config
@@ -136,5 +136,5 @@ def test_restore_creates_the_keyspace_with_the_setting(world, backup, key, value
     targets = [Target(f"restored-{key}", key, backup.keyspaces[key])]
     survey = perform(world, survey_members())
     perform(world, prepare_targets(targets, survey, NOW_MS, NOW_MS))
-    perform(world, restore_quotas(targets, survey, pytest.fail))
+    perform(world, restore_late_settings(targets, survey, pytest.fail))
     assert reported(world)[f"restored-{key}"][key] == value

@@ -4,8 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvbus.consensus.group import Role
-from kvbus.consensus.messages import AppendResponse
+from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
 from kvbus_modes.cp.raft import history_retention
@@ -30,13 +29,12 @@ class Leader:
         self.replica, self.term = leader_with_commit()
         self.group, self.engine, self.wall_ms, self.unconfirmed_ms = self.replica.group, self.replica.engine, NOW_MS, 0
         topology = SimpleNamespace(
-            partitions=4, raft_group_of=range(4), origin_spaces={}, state=SimpleNamespace(features=())
+            partitions=4, raft_group_of=range(4), origin_spaces={}, state=SimpleNamespace(features=("history_ms",))
         )
         self.context = SimpleNamespace(
             engine=self.engine,
             topology=topology,
             keyspaces={"default": KEYSPACE, "other": OTHER},
-            all_support=lambda feature: True,
             confirmed_ms=lambda wall_ms: wall_ms - self.unconfirmed_ms,
         )
         store = group_store(self.engine, [KEYSPACE, OTHER], topology)
@@ -101,9 +99,9 @@ def test_leader_applies_inherited_entries_and_its_own_proposal_before_the_next_s
 
 
 @pytest.mark.parametrize(("features", "count"), [((), 0), (("history_ms",), 1)])
-def test_history_waits_for_a_member_that_may_lack_the_feature(features, count):
+def test_history_waits_until_the_document_lists_the_feature(features, count):
     leader = Leader()
-    leader.context.all_support, leader.context.topology.state.features = lambda feature: False, features
+    leader.context.topology.state.features = features
     assert leader.maintain() == count
 
 
@@ -156,13 +154,17 @@ def test_unreadable_marker_stops_only_a_cluster_that_may_have_a_history(monkeypa
     leader = Leader()
     leader.put(HEAD + b"key")
     monkeypatch.setattr(type(leader.engine), "multi_get", corrupt)
-    for keyspaces, features in (({"default": KEYSPACE}, ()), ({}, ("history_ms",))):
-        leader.context.keyspaces, leader.context.topology.state.features = keyspaces, features
-        with pytest.raises(CorruptionError):
-            leader.apply()
+    with pytest.raises(CorruptionError):
+        leader.apply()
     leader.context.topology.state.features = ()
     leader.apply()
     assert leader.group.log.applied_index == leader.group.log.last_index
+
+
+def test_heads_are_found_without_a_walk_over_all_partitions_unless_a_keyspace_was_switched():
+    leader = Leader()
+    del leader.context.topology.raft_group_of
+    assert len(leader.histories.markers(leader.group)) == 2
 
 
 def test_history_key_in_an_unapplied_entry_is_not_taken_for_a_receipt():
@@ -173,29 +175,54 @@ def test_history_key_in_an_unapplied_entry_is_not_taken_for_a_receipt():
     assert candidates == ReceiptKeys(4).candidates(HEAD, b"id", NOW_MS)
 
 
+@pytest.mark.parametrize(("tag_offset", "cause"), [(0, "replaced"), (1, "restarted")])
+def test_position_beyond_the_log_is_lost_only_after_a_later_heartbeat_round(tag_offset, cause):
+    def read():
+        leader.histories.read(KEYSPACE, {GROUP: position}, b"")
+
+    def acknowledge_round():
+        leader.replica.hear(1, HeartbeatResponse(leader.term, leader.group.leader_state.round))
+
+    leader = recording()
+    position = leader.group.log.last_index + 1 << 20 | (leader.marker().started_ms + tag_offset) % (1 << 20)
+    for _ in range(2):
+        acknowledge_round()
+        with pytest.raises(NoQuorum):
+            read()
+    leader.replica.wait(0.4)
+    acknowledge_round()
+    with pytest.raises(HistoryLost) as raised:
+        read()
+    assert raised.value.details["cause"] == cause
+    leader.replica.wait(5)
+    assert leader.group.leader_state is None
+    with pytest.raises(NoQuorum):
+        read()
+
+
 STARTED, ENDED = Marker(started_ms=7, floor=5), Marker(floor=5)
 
 
 @pytest.mark.parametrize(
-    ("role", "marker", "index", "tag", "outcome"),
+    ("is_void", "marker", "index", "tag", "outcome"),
     [
-        (Role.FOLLOWER, STARTED, None, 0, (11, 7)),
-        (Role.FOLLOWER, ENDED, None, 0, NoQuorum),
-        (Role.FOLLOWER, STARTED, 5, 7, (5, 7)),
-        (Role.FOLLOWER, STARTED, 4, 7, "too_old"),
-        (Role.FOLLOWER, STARTED, 99, 7, (99, 7)),
-        (Role.FOLLOWER, STARTED, 10, 8, "restarted"),
-        (Role.FOLLOWER, ENDED, 10, 0, "restarted"),
-        (Role.FOLLOWER, STARTED, 13, 8, NoQuorum),
-        (Role.LEADER, STARTED, 12, 8, NoQuorum),
-        (Role.LEADER, STARTED, 13, 8, "restarted"),
-        (Role.LEADER, ENDED, 13, 8, NoQuorum),
+        (False, STARTED, None, 0, (11, 7)),
+        (False, ENDED, None, 0, NoQuorum),
+        (False, STARTED, 5, 7, (5, 7)),
+        (False, STARTED, 4, 7, "too_old"),
+        (False, STARTED, 12, 7, (12, 7)),
+        (True, STARTED, 13, 7, "replaced"),
+        (False, STARTED, 10, 8, "restarted"),
+        (False, ENDED, 10, 0, "restarted"),
+        (False, STARTED, 13, 8, NoQuorum),
+        (True, STARTED, 13, 8, "restarted"),
+        (True, ENDED, 13, 8, "restarted"),
     ],
 )
-def test_position_is_lost_only_if_the_replica_is_not_behind_it(role, marker, index, tag, outcome):
-    group = SimpleNamespace(role=role, commit_index=11, log=SimpleNamespace(applied_index=10, last_index=12))
+def test_position_is_lost_only_if_the_replica_is_not_behind_it(is_void, marker, index, tag, outcome):
+    group = SimpleNamespace(commit_index=11, log=SimpleNamespace(applied_index=10, last_index=12))
     try:
-        result = _check_position(group, marker, None if index is None else index << 20 | tag)
+        result = _check_position(group, marker, None if index is None else index << 20 | tag, is_void=is_void)
     except HistoryLost as error:
         result = error.details["cause"]
     except NoQuorum:

@@ -144,6 +144,16 @@ def test_reads_are_refused_at_16_mib_of_unread_replies_whatever_their_size() -> 
         assert len(room.router.trackers) < 70
 
 
+@pytest.mark.parametrize(("field", "is_limited"), [("values", True), ("keys", False)])
+def test_replies_of_feeds_are_limited_like_reads_and_those_of_watches_are_not(field, is_limited) -> None:
+    room = Room()
+    for _ in range(20):
+        call = Call(room.connections.origin(b"one"), 7, "watch", "watch", 1, False)
+        call.fields = {field: [bytes(MIB)]}
+        room.port.reply(call)
+    assert decode_map(room.router.sent[-1])["ok"] != is_limited
+
+
 def test_replies_and_refusals_are_counted_once_for_their_keyspace() -> None:
     room = Room()
     room.metrics.set_keyspaces({"default": "ap"}, {})

@@ -19,7 +19,7 @@ from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
-from kvbus.consensus.group import Group, Role
+from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
 from kvbus.core.backup.marker import MARKER_KEY as RESTORE_MARKER_KEY
 from kvbus.core.history import HISTORY_MS, HistoryPage, HistorySize, Positions, history_lost
@@ -40,6 +40,8 @@ _TAG_BITS = 20
 _TAG_MASK = (1 << _TAG_BITS) - 1
 _PAGE_BYTES, _RECORD_COST_BYTES = 1 << 20, 512
 """A page ends at this size. Each record counts with further bytes, which bounds the time for many small ones."""
+_MAX_DOUBTED_POSITIONS = 4096
+_BEHIND = "this node's replica is behind the cursor; try another node"
 
 
 class Marker(NamedTuple):
@@ -91,6 +93,8 @@ class Histories:
         self._groups, self._store, self._on_corrupt = groups, store, on_corrupt
         # The states of each group, after the log and the applied index for which they are valid.
         self._cache: dict[int, tuple[GroupLog, int, _States]] = {}
+        # The heartbeat round that decides about a position beyond a leader's log, by group, term and position.
+        self._deciding_rounds: dict[tuple[int, int, int], int] = {}
 
     def forget(self) -> None:
         """Read the markers again, because the keyspaces have changed or a write was rolled back."""
@@ -210,7 +214,9 @@ class Histories:
             raise NoQuorum("this node's replica is being rebuilt; try another node")
         key = self._marker_key(keyspace.engine_head(group_id))
         state = self._states(group_id, group.log).get(key)
-        index, tag = _check_position(group, state.marker if state else Marker(), positions[group_id])
+        position = positions[group_id]
+        is_void = position is not None and self._is_void(group, position)
+        index, tag = _check_position(group, state.marker if state else Marker(), position, is_void=is_void)
         assert state, "a position is valid only in a history that has started"
         end = max(index, group.log.applied_index)
         for record in self.records(key, index) if index < state.last_index else ():
@@ -226,6 +232,25 @@ class Histories:
             page.revs += [keyspace.rev_base + index] * (len(page.keys) - len(page.revs))
         positions[group_id] = end << _TAG_BITS | tag
         return room_bytes
+
+    def _is_void(self, group: Group, position: int) -> bool:
+        """Return whether a position is beyond the group's log, as after a rollback or in another cluster.
+
+        A leader may have been deposed, so it decides only after a heartbeat round that began after it saw the position.
+
+        Raises:
+            NoQuorum: This replica cannot decide that, or not yet.
+        """
+        if position >> _TAG_BITS <= max(group.log.last_index, group.commit_index):
+            return False
+        if (leader_state := group.leader_state) is not None:
+            rounds, key = self._deciding_rounds, (group.group_id, leader_state.term, position)
+            if len(rounds) > _MAX_DOUBTED_POSITIONS:
+                rounds.clear()
+            if leader_state.has_confirmed(rounds.setdefault(key, leader_state.round + 1)):
+                del rounds[key]
+                return True
+        raise NoQuorum(_BEHIND)
 
     def sizes(self, wall_ms: int) -> dict[str, HistorySize]:
         """See :meth:`kvbus.core.history.KeepsHistory.history_sizes`."""
@@ -267,10 +292,7 @@ class Histories:
         try:
             (stored,) = self._engine.multi_get([key])
         except CorruptionError:
-            context = self._context
-            if HISTORY_MS in context.topology.state.features or any(
-                each.history_ms for each in context.keyspaces.values()
-            ):
+            if HISTORY_MS in self._context.topology.state.features:
                 raise
             # A corrupt table must not stop the writes of a cluster that has no history.
             return None
@@ -285,7 +307,7 @@ def _marker(record: bytes | None) -> Marker | None:
     return Marker(*_MARKER.unpack_from(record, REVISION_BYTES)) if record else None
 
 
-def _check_position(group: Group, marker: Marker, position: int | None) -> tuple[int, int]:
+def _check_position(group: Group, marker: Marker, position: int | None, *, is_void: bool) -> tuple[int, int]:
     """Return the log index and the tag of a position after which this replica's history lacks no record.
 
     Raises:
@@ -299,11 +321,11 @@ def _check_position(group: Group, marker: Marker, position: int | None) -> tuple
         return max(group.commit_index, group.log.applied_index), tag
     index = position >> _TAG_BITS
     if not marker.started_ms or position & _TAG_MASK != tag:
-        # A position of another history that is beyond a leader's log comes from another cluster.
-        is_foreign = marker.started_ms and group.role is Role.LEADER and index > group.log.last_index
-        if index > group.log.applied_index and not is_foreign:
-            raise NoQuorum("this node's replica is behind the cursor; try another node")
+        if index > group.log.applied_index and not is_void:
+            raise NoQuorum(_BEHIND)
         raise history_lost("restarted")
+    if is_void:
+        raise history_lost("replaced")
     if index < marker.floor:
         raise history_lost("too_old")
     return index, tag

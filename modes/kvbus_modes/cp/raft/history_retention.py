@@ -97,7 +97,7 @@ class HistoryRetention:
                 if keep_ms and not marker.started_ms:
                     # A member without the feature would apply the marker, but record nothing. If the document
                     # lists the feature, no such member can connect.
-                    if HISTORY_MS in context.topology.state.features or context.all_support(HISTORY_MS):
+                    if HISTORY_MS in context.topology.state.features:
                         writes[key] = marker._replace(started_ms=wall_ms).encode()
                 elif marker.started_ms and not keep_ms:
                     writes[key] = marker._replace(started_ms=0).encode()
