@@ -48,7 +48,7 @@ def read_transaction(fields: Mapping[str, object], options: Options, limits: Lim
         raise _too_many_bytes(str(size), limits)
     once, retires_id = request_fields.once(fields, "a transaction"), request_fields.flag(fields, "retire")
     if retires_id and once is None:
-        raise BadRequest("retire needs once, the id to use up; send both, or omit retire")
+        raise BadRequest("retire needs once (id in Python), the id to use up; send both, or omit retire")
     return Transaction(keys, expected, written, reads, once, retires_id, request_fields.flag(fields, "same_partition"))
 
 

@@ -2,6 +2,10 @@
 
 import pytest
 
+from kvbus.errors import RequestTimeout
+from kvbus.gateway.redis.refusals import RefusalLog
+from kvbus.gateway.redis.requests.store import Store
+from kvbus.gateway.redis.view import Entry
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, Fails
 
@@ -27,7 +31,7 @@ def test_increments_need_no_read(gateway, keyspace):
 
 
 @pytest.mark.parametrize("keyspace", ["one", "typed"])
-@pytest.mark.parametrize("value", ["007", "+7", "-0", "x"])
+@pytest.mark.parametrize("value", ["007", "+7", "-0", "x", str(-LARGEST - 2)])
 def test_an_increment_refuses_what_redis_refuses(gateway, keyspace, value):
     redis = gateway.connect(keyspace)
     assert redis(f"SET n {value}") == OK
@@ -49,3 +53,27 @@ def test_mget_of_100_keys_is_one_request_under_the_highest_limit_on_values():
     with simulated_gateway(simulated_cluster(value_bytes=1 << 20)) as gateway:
         mget = " ".join(["MGET", *map(str, range(100))])
         assert requests_of(gateway, gateway.connect("typed"), mget) == ([[None] * 100], ["get_many"])
+
+
+def test_commit_that_arrives_just_before_its_id_is_retired_reports_no_outdated_read():
+    async def txn(**fields):
+        if not lost:
+            lost.update(fields)
+            other.put("a", "conflicts with the retry")
+            raise RequestTimeout("lost")
+        if fields.get("retire"):
+            other.delete("a")
+            other.put("b", "written before the commit")
+            await send(**lost)
+            other.delete("a")
+        return await send(**fields)
+
+    cluster, lost = simulated_cluster(), {}
+    other = cluster.client(keyspace="one")
+    with simulated_gateway(cluster) as gateway:
+        send, gateway.client.txn = gateway.client.txn, txn
+        store = Store(gateway.service.gateway.users.anonymous, "one", 15_000, [0], RefusalLog(), gateway.service.clock)
+        entries = {b"a": Entry(b"1", None, 0, is_observed=True, is_written=True), b"b": Entry(None, None, 0)}
+        commit = gateway.loop.create_task(store.commit(entries, [b"b"], store.deadline()))
+        gateway.connect().wait(commit.done)
+        assert commit.result() == {}
