@@ -1,8 +1,8 @@
 """The record of the released interfaces, and its comparison with the code.
 
 Each line of ``interface.txt`` is either a Python name, with its parameters if it can be called, or one of the facts of
-``interface_facts.py``. A line may be broken only if it ends with `` # `` and the title of a breaking change in the
-changelog. For a new release, ``python -m tests.tidy.interface`` removes those lines, and adds the current facts, the
+``interface_facts.py``. A line may be broken only if it ends with `` # `` and the title of a listed breaking
+change. For a new release, ``python -m tests.tidy.interface`` removes those lines, and adds the current facts, the
 names that the API reference lists and those of ``kvbus.contrib``. The comparison imports the code, because a static
 tool such as griffe misses the aliases and the attributes that are assigned in a tuple.
 """

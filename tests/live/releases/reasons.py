@@ -22,7 +22,7 @@ class Reason(NamedTuple):
 
 
 class Break(Reason):
-    """A difference whose ``text`` is the title of a breaking change in the changelog."""
+    """A difference whose ``text`` is the title of a listed breaking change."""
 
     def explains(self, row, before, now):
         return super().explains(row, before, now) and self.text in listed_breaks()
