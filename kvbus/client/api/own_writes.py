@@ -23,7 +23,7 @@ class OwnWrites:
     def __init__(self, caller: object, keyspace: str, read: Container[bytes]) -> None:
         self._caller, self._keyspace, self._read = caller, keyspace, read
         self._is_running = False
-        self._writes: list[tuple[bytes, Operation]] = []
+        self.writes: list[tuple[bytes, Operation]] = []
 
     def __enter__(self) -> None:
         self._outer, self._is_running = running_functions.get(), True
@@ -41,13 +41,13 @@ class OwnWrites:
             if function._is_running and function._caller is caller:
                 for operation in operations:
                     if operation.params.keyspace == function._keyspace:
-                        function._writes += (
+                        function.writes += (
                             (key, operation) for key in written_keys(operation) if key in function._read
                         )
 
     def check(self, call: str, changed: Container[bytes], conflict: ClientError) -> None:
         """Raise ``RuntimeError`` if the function has written one of the keys whose change has caused ``conflict``."""
-        for key, write in self._writes:
+        for key, write in self.writes:
             if key in changed and not (isinstance(write.outcome, ClientError) and write.outcome.definite):
                 raise RuntimeError(
                     f"the function of {call}() has written the key {key!r} through the client after it was read, so "

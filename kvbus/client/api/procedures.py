@@ -141,7 +141,7 @@ def wait_for_turn(caller: Caller, turn: Turn, call: str, conflict: type[Conflict
     outcome = yield turn
     if isinstance(outcome, ClientOverloaded):
         raise conflict(
-            f"earlier calls of {call} on this key through the same client used up the deadline, and nothing"
+            f"earlier calls on this key through the same client used up the deadline of {call}, and nothing"
             " was written; give it a longer deadline_ms, or change more in one call"
         )
     if isinstance(outcome, ClientError):

@@ -252,9 +252,10 @@ class TransactLoop:
         }
         delete = [key for key, write in writes.items() if write is None]
         # An attempt that only read one key cannot have seen an inconsistent state, so it needs no validation.
-        has_condition = self._idempotency_key is not None or self._fence or attempt.inherited
+        has_inherited = not attempt.reads.keys().isdisjoint(attempt.inherited)
+        has_condition = self._idempotency_key is not None or self._fence or has_inherited
         needs_request = writes or len(expect) > 1 or (expect and has_condition)
-        if needs_request and not isinstance(error, ClientError):
+        if needs_request and (has_inherited or not isinstance(error, ClientError)):
             if not (yield from self._take_turn(writes)):
                 return (yield from self._retry(None, function_seconds, seconds))
             get = [(yield from self._result_key([*expect, *writes][0]))] if self._codec is not None else []
@@ -280,6 +281,7 @@ class TransactLoop:
                     self.result = self._codec.decode(get[0], stored)
                 return True
             if self.turn is not None:
+                self.turn.has_committed = error is None
                 self.turn.values = {key: revised_get([write[0]], outcome.rev) for key, write in writes.items() if write}
         if error is not None:
             raise error
@@ -323,9 +325,10 @@ class TransactLoop:
         """Wait for the turn on the written keys, and return whether the attempt may still commit.
 
         It may not if it has read one of them before it waited, because the call ahead of it has written that key since.
-        A call keeps its turn until it ends, and takes no second one, so that two calls never wait for each other.
+        If the function has itself written a key that it read, only the commit can show whether it may run again.
+        A call takes no second turn, so two calls never wait for each other, and a slow call stalls a line only once.
         """
-        if not written or (self.turn is not None and not self.turn.has_ended):
+        if not written or self.turn is not None:
             return True
         attempt, params = self.attempt, self.attempt.params
         has_read = not attempt.reads.keys().isdisjoint(written)
@@ -333,7 +336,7 @@ class TransactLoop:
         waited = yield from wait_for_turn(self._caller, self.turn, "transact", TxnConflict)
         if waited:
             attempt.params = params._replace(deadline_ms=max(1, params.deadline_ms - int(waited * 1000)))
-        return not (waited and has_read)
+        return not (waited and has_read) or bool(attempt.own_writes.writes)
 
     def _retry(self, conflict: TxnConflict | None, function_seconds: float, seconds: float) -> Procedure[bool]:
         """Prepare the attempt after one that took ``seconds``, or raise ``TxnConflict`` if too little time remains.

@@ -26,6 +26,7 @@ class Turn(Operation):
     Attributes:
         blocks_operations: Whether all later operations on the key wait too, except those whose ``caller`` is this turn.
         has_ended: Whether the call has ended the turn, or has lost it to another call.
+        has_committed: Whether the call is a transaction whose commit has succeeded.
         values: The values that this call or the one before it has committed last. They pass to the next turn.
         on_settled: Wakes a call that does not poll for the outcome.
         on_ended: Is set by the state machine that has admitted the turn. It returns whether any turn is waiting.
@@ -34,7 +35,7 @@ class Turn(Operation):
     def __init__(self, kind: TurnKind, keyspace: str, keys: Collection[bytes], deadline_ms: float) -> None:
         super().__init__(kind, RequestParams(keyspace, int(deadline_ms * _WAIT_SHARE), NO_OPTIONS), None)
         self.keys = keys
-        self.blocks_operations = self.has_ended = False
+        self.blocks_operations = self.has_ended = self.has_committed = False
         self.values: dict[bytes, GetReply] = {}
         self.on_settled: Callable[[], object] | None = None
         self.on_ended: Callable[[Turn], bool] | None = None

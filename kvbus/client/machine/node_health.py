@@ -219,17 +219,21 @@ class NodeHealth:
     def has_reports(self) -> bool:
         """Return whether two nodes have reported that all is well, or else every node that can be reached has reported.
 
+        The client does not wait for unconnected nodes that a majority has unanimously reported as unreachable or hung.
         A node without a complaint leaves ``await_links`` unanswered, so its reply to a probe counts as its report.
         """
         nodes = self._links.nodes.values()
         reports = [node.report for node in nodes if node.notified_at > -inf]
         is_well = all(each and not (each.unreachable or each.slow or each.probation) for each in reports)
-        return (is_well and len(reports) > 1) or all(
-            node.notified_at > -inf or node.state is LinkState.DOWN or node.failure for node in nodes
-        )
+        missing = [node for node in nodes if node.notified_at == -inf]
+        if len(reports) > len(missing) and not any(node.state is LinkState.UP for node in missing):
+            first, *others = [(*each.unreachable, *each.hung) if each else () for each in reports]
+            if len(set(map(str, first)).intersection(*(map(str, each) for each in others))) >= len(missing):
+                return True
+        return (is_well and len(reports) > 1) or all(node.state is LinkState.DOWN or node.failure for node in missing)
 
     def awaits_reports(self, now: float) -> bool:
-        """Return whether a new client still waits for :meth:`has_reports`. The first call starts that brief wait."""
+        """Return whether a new client still waits for :meth:`has_reports`. Call this first when a node is up."""
         if self._reported_by == inf:
             seconds = min(map(self.round_trips.latest, filter(self._links.is_up, self._links.nodes)))
             self._reported_by = now + _CONFIRMATION_SECONDS + _ROUND_TRIPS_TO_REPORT * seconds

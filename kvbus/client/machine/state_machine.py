@@ -329,11 +329,12 @@ class ClientMachine:
         """Delay the operations that a new client cannot afford to send to a faulty node, until it can rank the nodes.
 
         A write may get an unknown outcome there, a hello an outdated list of keyspaces, and a retry another refusal.
+        Without a reply, only the next sweep releases an operation, so it must have half of its deadline left by then.
         """
         delayed = {each: None for each in self._waiting if each.kind in WRITES or each.kind == "hello" or each.tries}
-        if (table is not None and self._health.has_reports()) or (delayed and not self._health.awaits_reports(now)):
+        if (table is not None and self._health.has_reports()) or not self._health.awaits_reports(now):
             self.links.is_new = False
-        elif delayed := {each: None for each in delayed if not is_past_halfway(each, now)}:
+        elif delayed := {each: None for each in delayed if not is_past_halfway(each, now + SWEEP_SECONDS)}:
             self._waiting = [operation for operation in self._waiting if operation not in delayed]
             self._delayed += delayed
             for operation in delayed:

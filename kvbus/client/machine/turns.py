@@ -10,6 +10,10 @@ in all their lines, so there is no deadlock.
 The function of a transaction may be slow, or may wait for another transaction. If a line has stood still for as long as
 a waiting transaction has left, that transaction therefore takes the turn away. A turn only avoids conflicts, and the
 nodes still check every commit. A ``modify`` never loses its turn, because an AP keyspace has no such check.
+
+In an overloaded line, the oldest transactions are always about to reach their deadline or to be cancelled. They must
+not use up all turns, so a line must stand still for a minimum time before a turn is taken away, and the newest
+transaction follows one that has not committed.
 """
 
 from __future__ import annotations
@@ -18,10 +22,11 @@ from collections import OrderedDict
 from collections.abc import Iterable
 
 from kvbus.client.api.turn import Turn
-from kvbus.client.replies import GetReply
 
 _LineId = tuple[str, str, bytes]
 """A kind of turn, a keyspace and a key."""
+_MIN_STANDSTILL_SHARE = 1 / 4
+"""The minimum time that a line must stand still, as a fraction of the longest wait of the transaction that passes."""
 
 
 class TurnLines:
@@ -51,17 +56,22 @@ class TurnLines:
 
     def leave(self, turns: Iterable[Turn], now: float) -> None:
         """Remove turns from their lines, if they are still in them, and start the turns that are then the first."""
-        moved: dict[_LineId, GetReply | None] = {}
+        moved: dict[_LineId, Turn] = {}
         for turn in turns:
             self.waiting.pop(turn, None)
             for line_id in self._line_ids.pop(turn, ()):
                 if self._first(line_id) is turn:
-                    moved[line_id], self._moved_at[line_id] = turn.values.get(line_id[2]), now
+                    moved[line_id], self._moved_at[line_id] = turn, now
                 del self._lines[line_id][turn]
-        for line_id, value in moved.items():
+        for line_id, previous in moved.items():
             if not self._lines[line_id]:
                 del self._lines[line_id], self._moved_at[line_id]
-            elif value is not None:
+                continue
+            if previous.kind == "transact" and not previous.has_committed:
+                newest = next(reversed(self._lines[line_id]))
+                if not self._holders(newest):
+                    self._move_to_front(newest, now)
+            if (value := previous.values.get(line_id[2])) is not None:
                 self._first(line_id).values[line_id[2]] = value
         for line_id in filter(self._lines.__contains__, moved):
             if (first := self._first(line_id)) in self.waiting and self._is_first(first):
@@ -75,23 +85,27 @@ class TurnLines:
         overdue = [turn for turn in self.waiting if turn.deadline <= now]
         self.leave(overdue, now)
         for turn in [each for each in self.waiting if each.kind == "transact"]:
-            if turn in self.waiting and any(
-                now - self._moved_at[line_id] >= turn.deadline - now for line_id in self._line_ids[turn]
-            ):
+            patience = max(turn.deadline - now, turn.params.deadline_ms / 1000 * _MIN_STANDSTILL_SHARE)
+            if turn in self.waiting and any(now - self._moved_at[each] >= patience for each in self._line_ids[turn]):
                 self._overtake(turn, now)
         return overdue
 
     def _overtake(self, turn: Turn, now: float) -> None:
-        line_ids = self._line_ids[turn]
-        holders = [first for first in map(self._first, line_ids) if first not in self.waiting]
-        for line_id in line_ids:
-            self._lines[line_id].move_to_end(turn, last=False)
-            self._moved_at[line_id] = now
+        holders = self._holders(turn)
+        self._move_to_front(turn, now)
         del self.waiting[turn]
         turn.settle(True)
         for holder in holders:
             holder.has_ended = True
         self.leave(holders, now)
+
+    def _holders(self, turn: Turn) -> list[Turn]:
+        return [first for first in map(self._first, self._line_ids[turn]) if first not in self.waiting]
+
+    def _move_to_front(self, turn: Turn, now: float) -> None:
+        for line_id in self._line_ids[turn]:
+            self._lines[line_id].move_to_end(turn, last=False)
+            self._moved_at[line_id] = now
 
     def _first(self, line_id: _LineId) -> Turn:
         return next(iter(self._lines[line_id]))

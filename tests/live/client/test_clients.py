@@ -358,7 +358,7 @@ def test_close_fails_in_flight_operations(run: Run) -> None:
     async def work() -> None:
         with FakeNode(FakeStore()) as node:
             client = AsyncClient(node.address)
-            await client.ping()
+            await client.put(b"k", b"first")
             node.silent = True
             write = client.put(b"k", b"v")
             await asyncio.sleep(0.05)

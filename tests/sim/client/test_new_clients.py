@@ -73,11 +73,33 @@ async def test_the_first_write_in_a_healthy_cluster_waits_for_no_timer(kvbus_clu
     assert await call_once(kvbus_cluster, "put") < 0.2
 
 
+async def test_the_first_write_does_not_wait_for_a_node_that_the_others_accuse(kvbus_cluster):
+    kvbus_cluster.hang("n3")
+    kvbus_cluster.sleep(10)
+    async with AsyncClient.from_url(kvbus_cluster.url()) as client:
+        await client.ping()
+        started_at = kvbus_cluster.now()
+        await client.put("key", "value")
+        assert kvbus_cluster.now() - started_at < 0.1
+
+
 async def test_the_first_write_waits_only_briefly_for_a_hung_node(kvbus_cluster):
     kvbus_cluster.hang("n3")
     kvbus_cluster.sleep(10)
     assert await call_once(kvbus_cluster, "put") < 0.6
     await call_once(kvbus_cluster, "put", deadline_ms=240)
+
+
+@pytest.mark.parametrize(("age", "deadline_ms"), [(0, 20), (0.4, 5000)], ids=["short deadline", "older client"])
+async def test_a_call_is_sent_at_once_if_it_cannot_or_need_not_wait(kvbus_cluster, age, deadline_ms):
+    kvbus_cluster.hang("n2")
+    kvbus_cluster.hang("n3")
+    async with AsyncClient.from_url(kvbus_cluster.url()) as client:
+        await client.ping()
+        await asyncio.sleep(0.05 + age)
+        started_at = kvbus_cluster.now()
+        await client.hello(deadline_ms=deadline_ms)
+        assert kvbus_cluster.now() - started_at < 0.015
 
 
 async def test_a_watch_that_waits_for_other_watches_keeps_its_time_to_start(kvbus_cluster, monkeypatch):

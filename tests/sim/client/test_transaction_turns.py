@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvbus import TxnConflict
+from kvbus.errors import Conflict
 
 pytestmark = pytest.mark.kvbus(mode="sim", keyspaces={"default": {"mode": "cp", "placement": "tags"}})
 
@@ -83,3 +84,82 @@ async def test_a_value_that_came_with_the_turn_is_checked(kvbus_cluster, writes)
 
     async with kvbus_cluster.async_client() as client, kvbus_cluster.async_client() as other:
         assert await asyncio.gather(client.transact(count), client.transact(overtaken)) == [1, 10]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("deadline_ms", "timeout"), [(2000, None), (60_000, 1)], ids=["deadline", "cancellation"])
+async def test_a_key_keeps_committing_under_sustained_overload(kvbus_cluster, deadline_ms, timeout):
+    """The key can commit ten calls per second, and forty arrive."""
+
+    async def think(t):
+        await count(t)
+        await asyncio.sleep(0.1)
+
+    async with kvbus_cluster.async_client(deadline_ms=deadline_ms) as client:
+        calls, counts = [], []
+        for _ in range(2):
+            for _ in range(120):
+                calls.append(asyncio.create_task(asyncio.wait_for(client.transact(think), timeout)))
+                await asyncio.sleep(0.025)
+            counts.append(int((await client.get("{a}count")).value))
+        await asyncio.gather(*calls, return_exceptions=True)
+    assert counts[1] - counts[0] >= 18
+
+
+@pytest.mark.asyncio
+async def test_a_slow_function_stalls_the_quick_ones_only_once(kvbus_cluster):
+    async def slow(t):
+        await count(t)
+        await asyncio.sleep(1)
+
+    async with kvbus_cluster.async_client(deadline_ms=1000) as client:
+        call, stalls = asyncio.create_task(client.transact(slow, deadline_ms=8000)), 0
+        while not call.done():
+            started_at = kvbus_cluster.now()
+            await client.transact(count)
+            stalls += kvbus_cluster.now() - started_at > 0.3
+            await asyncio.sleep(0.1)
+        assert (type(call.exception()), stalls) == (TxnConflict, 1)
+
+
+@pytest.mark.asyncio
+async def test_a_client_error_about_a_value_that_came_with_the_turn_is_checked(kvbus_cluster):
+    runs = []
+
+    async def refusing(t):
+        runs.append(t)
+        if len(runs) == 2:
+            await client.put("{a}count", "10")
+        if (number := await count(t)) == 2:
+            raise Conflict("the function has seen an outdated value")
+        return number
+
+    async with kvbus_cluster.async_client() as client:
+        assert await asyncio.gather(client.transact(count), client.transact(refusing)) == [1, 11]
+
+
+@pytest.mark.asyncio
+async def test_a_wait_for_the_turn_does_not_repeat_a_write_of_the_function(kvbus_cluster):
+    async def audited(t):
+        await count(t)
+        await t.get("{a}audit")
+        await client.incr("{a}audit")
+
+    async def keep_busy():
+        for _ in range(10):
+            await client.transact(count)
+
+    async with kvbus_cluster.async_client() as client:
+        *_, error = await asyncio.gather(keep_busy(), keep_busy(), client.transact(audited), return_exceptions=True)
+        assert (type(error), (await client.get("{a}audit")).value) == (RuntimeError, b"1")
+
+
+@pytest.mark.asyncio
+async def test_a_modify_behind_a_hung_put_blames_no_other_modify(kvbus_cluster):
+    async with kvbus_cluster.async_client("n1") as client:
+        await client.put("key", "1")
+        kvbus_cluster.hang("n1")
+        put = client.put("key", "2")
+        with pytest.raises(Conflict, match="earlier calls on this key"):
+            await client.modify("key", lambda values: "3", deadline_ms=500)
+        put.cancel()

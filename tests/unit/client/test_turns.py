@@ -28,7 +28,8 @@ def put(caller=None):
     return made
 
 
-def end(orders, ended, now=1.0):
+def end(orders, ended, now=1.0, *, has_committed=True):
+    ended.has_committed = has_committed
     ended.end()
     return orders.end_turns(now)
 
@@ -88,11 +89,30 @@ def test_transaction_takes_the_turn_if_the_line_has_stood_still_for_as_long_as_i
     assert patient.outcome is True
 
 
+def test_transaction_that_is_about_to_expire_leaves_the_turn_to_a_recent_holder():
+    orders, turns = KeyOrders(), [turn("a") for _ in range(3)]
+    orders.begin(turns, 0.0)
+    end(orders, turns[0], 6.5)
+    assert (orders.overdue(8.7), turns[2].outcome) == ([], None)
+    assert (orders.overdue(8.8), turns[2].outcome) == ([], True)
+
+
 def test_transaction_keeps_its_place_in_a_line_that_moves():
     orders, turns = KeyOrders(), [turn("a") for _ in range(3)]
     orders.begin(turns, 0.0)
     end(orders, turns[0], 4.0)
     assert (orders.overdue(6.0), turns[2].outcome) == ([], None)
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys", "expected"),
+    [("transact", "a", [None, True]), ("transact", "ab", [True, None]), ("modify", "a", [True, None])],
+)
+def test_newest_transaction_follows_one_that_has_not_committed_if_its_keys_are_free(kind, keys, expected):
+    orders, turns = KeyOrders(), [turn("b"), turn("a", kind), turn("a", kind), turn(keys, kind)]
+    orders.begin(turns, 0.0)
+    end(orders, turns[1], has_committed=False)
+    assert outcomes(turns[2:]) == expected
 
 
 def test_modify_never_loses_its_turn():
