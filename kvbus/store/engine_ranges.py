@@ -44,6 +44,22 @@ def _in_chunks(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[Chunk]:
         count = min(2 * count, _MAX_CHUNK_KEYS)
 
 
+def joined(chunks: Iterator[Chunk], max_keys: int) -> Iterator[Chunk]:
+    """Join small chunks, such as those of single blocks or partitions, until they have ``max_keys`` or enough bytes."""
+    keys: list[bytes] = []
+    records: list[bytes] = []
+    size_bytes, count = 0, min(max_keys, _MAX_CHUNK_KEYS)
+    for more_keys, more_records in chunks:
+        keys += more_keys
+        records += more_records
+        size_bytes += sum(map(len, more_records))
+        if len(keys) >= count or size_bytes >= _CHUNK_BYTES:
+            yield keys, records
+            keys, records, size_bytes = [], [], 0
+    if keys:
+        yield keys, records
+
+
 def fit_bytes(keys: list[bytes], records: list[bytes], room_bytes: int) -> tuple[int, int]:
     """Return the number and the size of the first entries, up to the one with which they reach ``room_bytes``."""
     size_bytes = sum(map(len, keys)) + sum(map(len, records))
