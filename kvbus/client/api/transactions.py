@@ -272,6 +272,8 @@ class TransactLoop:
                 return (yield from self._retry(outcome, function_seconds, self._caller.clock() - attempt.started_at))
             if isinstance(outcome, ClientError):
                 raise outcome from error
+            if self.turn is not None:
+                self.turn.has_committed = error is None
             if cast("TxnReply", outcome).replayed:
                 if self._codec is not None:
                     if (stored := outcome.reads[0].value) is None:
@@ -281,7 +283,6 @@ class TransactLoop:
                     self.result = self._codec.decode(get[0], stored)
                 return True
             if self.turn is not None:
-                self.turn.has_committed = error is None
                 self.turn.values = {key: revised_get([write[0]], outcome.rev) for key, write in writes.items() if write}
         if error is not None:
             raise error

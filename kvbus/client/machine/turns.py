@@ -13,7 +13,7 @@ nodes still check every commit. A ``modify`` never loses its turn, because an AP
 
 In an overloaded line, the oldest transactions are always about to reach their deadline or to be cancelled. They must
 not use up all turns, so a line must stand still for a minimum time before a turn is taken away, and the newest
-transaction follows one that has not committed.
+transaction follows one that has not committed. That minimum does not protect a call with a much longer timeout.
 """
 
 from __future__ import annotations
@@ -85,10 +85,16 @@ class TurnLines:
         overdue = [turn for turn in self.waiting if turn.deadline <= now]
         self.leave(overdue, now)
         for turn in [each for each in self.waiting if each.kind == "transact"]:
-            patience = max(turn.deadline - now, turn.params.deadline_ms / 1000 * _MIN_STANDSTILL_SHARE)
-            if turn in self.waiting and any(now - self._moved_at[each] >= patience for each in self._line_ids[turn]):
+            if turn in self.waiting and any(self._may_pass(turn, line_id, now) for line_id in self._line_ids[turn]):
                 self._overtake(turn, now)
         return overdue
+
+    def _may_pass(self, turn: Turn, line_id: _LineId, now: float) -> bool:
+        still_seconds, deadline_ms = now - self._moved_at[line_id], turn.params.deadline_ms
+        # Calls with equal timeouts have slightly different waits, because their first runs have used some time.
+        is_more_urgent = 2 * deadline_ms < self._first(line_id).params.deadline_ms
+        minimum_seconds = 0 if is_more_urgent else deadline_ms / 1000 * _MIN_STANDSTILL_SHARE
+        return still_seconds >= max(turn.deadline - now, minimum_seconds)
 
     def _overtake(self, turn: Turn, now: float) -> None:
         holders = self._holders(turn)

@@ -163,3 +163,34 @@ async def test_a_modify_behind_a_hung_put_blames_no_other_modify(kvbus_cluster):
         with pytest.raises(Conflict, match="earlier calls on this key"):
             await client.modify("key", lambda values: "3", deadline_ms=500)
         put.cancel()
+
+
+@pytest.mark.asyncio
+async def test_repeated_ids_do_not_starve_new_transactions(kvbus_cluster):
+    async def repeat(number):
+        while kvbus_cluster.now() < end:
+            await client.transact(count, id=f"old {number}")
+
+    async def add_new():
+        for number in range(10):
+            await asyncio.sleep(0.1)
+            await client.transact(count, id=f"new {number}")
+
+    async with kvbus_cluster.async_client(deadline_ms=2000) as client:
+        end = kvbus_cluster.now() + 3
+        await asyncio.gather(add_new(), *map(repeat, range(4)))
+        assert (await client.get("{a}count")).value == b"14"
+
+
+@pytest.mark.asyncio
+async def test_a_quick_call_passes_a_moving_line_of_calls_with_longer_deadlines(kvbus_cluster):
+    async def slow(t):
+        await count(t)
+        await asyncio.sleep(0.5)
+
+    async with kvbus_cluster.async_client() as client:
+        calls = asyncio.gather(*(client.transact(slow, deadline_ms=60_000) for _ in range(15)))
+        await asyncio.sleep(0.7)
+        assert await client.transact(count) < 15
+        await calls
+        assert (await client.get("{a}count")).value == b"16"
