@@ -74,6 +74,7 @@ class Operator:
         self._held: list[Fault] = []
         self._joining: set[str] = set()
         self._removals: Counter[str] = Counter()
+        self._clones: list[Clone] = []
         self._truncating: set[str] = set()
         self._truncated: dict[str, None] = {}
         self._has_ended = self._is_retired = False
@@ -127,6 +128,7 @@ class Operator:
             self._defer(partial(next, rollback.steps(), True))
         elif kind == "boot_clone":
             clone = Clone(self._world, self.injector, self.losses, params, self._can_restart)
+            self._clones.append(clone)
             self._defer(partial(next, clone.steps(), True))
         elif name not in self._truncating:
             self.injector.apply(fault)
@@ -341,6 +343,9 @@ class Operator:
 
     def _replace(self, name: str, due_at: float, *, restores: bool) -> bool:
         if not self.losses.can_lose(name) or name in self._truncating:
+            return False
+        if any(clone.is_running_as(name) for clone in self._clones):
+            # The clone could take the new directory's place. See membership-rules.md, "Combinations of faults".
             return False
         backup = self._backups.get(self._world.processes[name].index) if restores else None
         if backup is not None or not restores:

@@ -57,6 +57,10 @@ class Clone:
         self._losses.reserve(name, self._is_over)
         world.timeline.at(world.timeline.now + cast("float", self._params["seconds"]), self._clone.kill)
 
+    def is_running_as(self, name: str) -> bool:
+        """Return whether this is a running clone of the member ``name``."""
+        return name == self._name and self._clone is not None and self._clone.is_up
+
     def _is_member(self) -> bool:
         return self._is_managed(self._name) and self._world.processes[self._name] is self._member
 
