@@ -53,6 +53,12 @@ REASONS = [
     ),
     Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap"),
     Break("guarded transactions.*: order$", "kept", "changed", "Only a write orders a client's operations"),
+    Break(
+        "burst with retries and a late lost reply.*: outcomes$",
+        "all succeed",
+        "several fail",
+        "Late puts on one key lose their retries",
+    ),
 ]
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
