@@ -2,7 +2,9 @@
 
 Each call is made by one caller, through the blocking client, asyncio, the command line or a gateway. A figure is the
 median of the rounds. The CPU time is that of the caller, the gateway and the nodes together. With ``--baseline``,
-another installation of kvbus gets its own cluster, and the two take turns.
+another installation of kvbus gets its own cluster, and the two take turns. With ``--mongodb``, the baseline is a
+replica set of MongoDB, which has only the blocking client's cases and ignores ``--ttl-ms``. Neither store encrypts its
+traffic, and both fsync a write on two members. MongoDB's primary serves reads without asking the other members.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ import typer
 
 from benchmarks.harness.machine import exact_cpu_seconds
 from benchmarks.harness.measurement import BenchmarkError
-from benchmarks.harness.processes import Children, LoadProcess, run
+from benchmarks.harness.processes import Children, LoadProcess, module, run
+from benchmarks.systems.mongodb import start_replica_set
+from benchmarks.ycsb.stores import MongoDb
 from tests.live.local_cluster import LocalCluster
 from tests.live.ports import free_base_port
 
@@ -34,22 +38,12 @@ redis = {{ mode = "{mode}", {redis} }}
 _REDIS_SETTINGS = {"ap": 'conflicts = "newest"', "cp": 'placement = "one", typed = true'}
 
 
-class Installation:
-    """A cluster and the process that calls it. ``python`` is the command that starts the installation's interpreter."""
+class Store:
+    """The process that calls a store, and the ids of the store's processes."""
 
-    def __init__(
-        self, children: Children, name: str, python: Sequence[str], mode: str, load: dict[str, object]
-    ) -> None:
-        cluster = LocalCluster(
-            children.folder / name, lambda arguments: run([*python, "-m", "kvbus", *arguments], _PATIENCE_SECONDS)
-        )
-        children.cleanup.callback(cluster.down)
-        cluster.up(3, _SETTINGS.format(mode=mode, redis=_REDIS_SETTINGS[mode]), mode=mode)
-        options = {**load, "mode": mode, "addresses": cluster.addresses, "port": free_base_port(1)}
-        options["folder"] = str(cluster.folder)
-        command = [*python, str(Path(__file__).with_name("calls.py")), json.dumps(options)]
-        self._caller, self._node_ids = LoadProcess(children, name, command), cluster.pids
-        self.cases = cast("list[str]", self._caller.call({}, _PATIENCE_SECONDS)["cases"])
+    def __init__(self, caller: LoadProcess, node_ids: Sequence[int]) -> None:
+        self._caller, self._node_ids = caller, node_ids
+        self.cases = cast("list[str]", caller.call({}, _PATIENCE_SECONDS)["cases"])
 
     def measure(self, case: str, seconds: float) -> tuple[float, float]:
         """Return the time and the CPU time of one call in ms."""
@@ -57,6 +51,25 @@ class Installation:
         result = cast("dict[str, float]", self._caller.call({"case": case, "seconds": seconds}, _PATIENCE_SECONDS))
         node_seconds = (exact_cpu_seconds(self._node_ids) or 0.0) - before
         return 1000 * result["seconds"] / result["calls"], 1000 * (result["cpu"] + node_seconds) / result["calls"]
+
+
+def _start_kvbus(children: Children, name: str, python: Sequence[str], mode: str, load: dict[str, object]) -> Store:
+    """Start a cluster and its caller. ``python`` is the command that starts the installation's interpreter."""
+    cluster = LocalCluster(
+        children.folder / name, lambda arguments: run([*python, "-m", "kvbus", *arguments], _PATIENCE_SECONDS)
+    )
+    children.cleanup.callback(cluster.down)
+    cluster.up(3, _SETTINGS.format(mode=mode, redis=_REDIS_SETTINGS[mode]), mode=mode)
+    options = {**load, "mode": mode, "addresses": cluster.addresses, "port": free_base_port(1)}
+    options["folder"] = str(cluster.folder)
+    command = [*python, str(Path(__file__).with_name("calls.py")), json.dumps(options)]
+    return Store(LoadProcess(children, name, command), cluster.pids)
+
+
+def _start_mongodb(children: Children, load: dict[str, object]) -> Store:
+    url, process_ids = start_replica_set(children)
+    command = module("benchmarks.everyday.mongodb_calls", json.dumps({**load, "url": url}))
+    return Store(LoadProcess(children, "mongodb", command), process_ids)
 
 
 def main(
@@ -68,30 +81,35 @@ def main(
     rounds: Annotated[int, typer.Option(min=1)] = 3,
     seconds: Annotated[float, typer.Option(help="The minimum duration of a round.")] = 0.4,
     baseline: Annotated[Path | None, typer.Option(help="The Python interpreter of another installation.")] = None,
+    mongodb: Annotated[bool, typer.Option("--mongodb", help="Use MongoDB as the baseline.")] = False,
 ) -> None:
-    """Time everyday calls, optionally in turns with another version of kvbus."""
+    """Time everyday calls, optionally in turns with another version of kvbus or with MongoDB."""
+    if mongodb and (remedy := "omit --baseline" if baseline else MongoDb.missing()):
+        raise BenchmarkError(f"To compare with MongoDB, {remedy}.")
     pythons = {"checkout": [sys.executable]}
     if baseline is not None:
         # Neither the path nor the working directory may lead that interpreter to this checkout.
         pythons["baseline"] = ["env", "-u", "PYTHONPATH", "PYTHONSAFEPATH=1", str(baseline.absolute())]
     load: dict[str, object] = {"keys": keys, "value_bytes": value_bytes, "ttl_ms": ttl_ms}
-    headings = ["ms", "CPU ms", *(["baseline ms", "CPU ms", "speed-up", "in CPU time"] if baseline else [])]
+    headings = ["ms", "CPU ms", *(["baseline ms", "CPU ms", "speed-up", "in CPU time"] if baseline or mongodb else [])]
     print(f"{'case':46}", *(f"{heading:>11}" for heading in headings))
     for mode in modes or ("cp", "ap"):
         with TemporaryDirectory(prefix="everyday-") as folder, Children(Path(folder)) as children:
-            installations = [Installation(children, name, python, mode, load) for name, python in pythons.items()]
-            for case in installations[0].cases:
-                if not words or any(word in case for word in words):
-                    figures = _compare(installations, case, rounds, seconds)
+            stores = [_start_kvbus(children, name, python, mode, load) for name, python in pythons.items()]
+            if mongodb:
+                stores.append(_start_mongodb(children, load))
+            for case in stores[0].cases:
+                if case in stores[-1].cases and (not words or any(word in case for word in words)):
+                    figures = _compare(stores, case, rounds, seconds)
                     print(f"{mode} {case:43}", *(f"{figure:11.2f}" for figure in figures), flush=True)
 
 
-def _compare(installations: Sequence[Installation], case: str, rounds: int, seconds: float) -> list[float]:
+def _compare(stores: Sequence[Store], case: str, rounds: int, seconds: float) -> list[float]:
     # The first call also writes the keys that the case needs.
-    for each in installations:
+    for each in stores:
         each.measure(case, 0)
-    results = [[figure for each in installations for figure in each.measure(case, seconds)] for _ in range(rounds)]
-    if len(installations) > 1:
+    results = [[figure for each in stores for figure in each.measure(case, seconds)] for _ in range(rounds)]
+    if len(stores) > 1:
         results = [[*row, row[2] / row[0], row[3] / row[1]] for row in results]
     return [median(column) for column in zip(*results, strict=True)]
 

@@ -25,10 +25,19 @@ import redis
 
 from kvbus import AsyncClient, Client, Collection
 
-_TENANT_KEYS = 100
+TENANT_KEYS = 100
 _HOST = "127.0.0.1"
 _DEADLINE_MS = 60_000
 _START_SECONDS = 60
+
+
+class Data:
+    """The tenants, their keys, and the value that each key has."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        self.tenants = [f"t{number:03}" for number in range(options["keys"] // TENANT_KEYS)]
+        self.keys = [(tenant, number) for number in range(TENANT_KEYS) for tenant in self.tenants]
+        self.value = {"name": "pump".ljust(options["value_bytes"] - 38, "p"), "tags": ["a", "b"], "level": 3}
 
 
 class Calls:
@@ -36,32 +45,32 @@ class Calls:
 
     def __init__(self, cleanup: ExitStack, options: dict[str, Any]) -> None:
         self._cleanup, self._options = cleanup, options
-        self._tenants = [f"t{number:03}" for number in range(options["keys"] // _TENANT_KEYS)]
-        self._keys = [(tenant, number) for number in range(_TENANT_KEYS) for tenant in self._tenants]
-        self._value = {"name": "pump".ljust(options["value_bytes"] - 38, "p"), "tags": ["a", "b"], "level": 3}
+        self._data = Data(options)
         self._client = cleanup.enter_context(Client(options["addresses"], deadline_ms=_DEADLINE_MS))
         self._runner = cleanup.enter_context(asyncio.Runner())
         self._gateway_id: int | None = None
 
     def cases(self) -> dict[str, Callable[[], object]]:
-        client, run, total = self._client, self._runner.run, len(self._keys)
+        client, run, total = self._client, self._runner.run, len(self._data.keys)
         cases: dict[str, Callable[[], object]] = {
-            "list one tenant, with hash tags": lambda: _expect([*self._tagged.items(self._tenant())], _TENANT_KEYS),
-            "list one tenant, default placement": lambda: _expect([*self._plain.items(self._tenant())], _TENANT_KEYS),
+            "list one tenant, with hash tags": lambda: expect([*self._tagged.items(self._tenant())], TENANT_KEYS),
+            "list one tenant, default placement": lambda: expect([*self._plain.items(self._tenant())], TENANT_KEYS),
             "list the last ten of one tenant": lambda: [*self._tagged.items(self._tenant(), reverse=True, limit=10)],
-            "list all values": lambda: _expect([*self._tagged.items()], total),
-            "count one tenant": lambda: _expect(range(self._tagged.count(self._tenant())), _TENANT_KEYS),
-            "count all keys": lambda: _expect(range(self._tagged.count()), total),
-            "get 100 values": lambda: self._tagged.get_many(random.sample(self._keys, 100)),
+            "list all values": lambda: expect([*self._tagged.items()], total),
+            "count one tenant": lambda: expect(range(self._tagged.count(self._tenant())), TENANT_KEYS),
+            "count all keys": lambda: expect(range(self._tagged.count()), total),
+            "get 100 values": lambda: self._tagged.get_many(random.sample(self._data.keys, 100)),
             "put 1,000 values and clear them": self._put_and_clear,
             "start a watch without initial values": self._start_watch,
-            "asyncio: list one tenant": lambda: _expect(run(self._list(self._tenant())), _TENANT_KEYS),
-            "asyncio: list all values": lambda: _expect(run(self._list(())), total),
+            "asyncio: list one tenant": lambda: expect(run(self._list(self._tenant())), TENANT_KEYS),
+            "asyncio: list all values": lambda: expect(run(self._list(())), total),
             "command: scan": lambda: self._export("scan"),
             "command: scan --values": lambda: self._export("scan", "--values"),
             "command: dump": lambda: self._export("dump"),
             "Redis: GET": lambda: self._redis.get(self._name()),
-            "Redis: SET": lambda: self._redis.set(self._name(), json.dumps(self._value), px=self._options["ttl_ms"]),
+            "Redis: SET": lambda: self._redis.set(
+                self._name(), json.dumps(self._data.value), px=self._options["ttl_ms"]
+            ),
             "Redis: MGET of 100": lambda: self._redis.mget([self._name() for _ in range(100)]),
             "Redis: SCAN of one tenant": lambda: cast("Any", self._redis).scan(0, f"{self._tenant()[0]}/*", 1000),
             "HTTP: get": lambda: self._fetch(f"/d/%7B{self._tenant()[0]}%7D%23%25d{7:020}%23"),
@@ -81,10 +90,10 @@ class Calls:
         return time.process_time() + commands.ru_utime + commands.ru_stime + gateway_ns / 1e9
 
     def _tenant(self) -> tuple[str]:
-        return (random.choice(self._tenants),)
+        return (random.choice(self._data.tenants),)
 
     def _name(self) -> str:
-        return "{}/{}".format(*random.choice(self._keys))
+        return "{}/{}".format(*random.choice(self._data.keys))
 
     @cached_property
     def _tagged(self) -> Collection[Any]:
@@ -95,14 +104,15 @@ class Calls:
         return self._filled(self._client.collection("d/"))
 
     def _filled(self, collection: Collection[Any]) -> Collection[Any]:
-        for at in range(0, len(self._keys), 1000):
-            collection.put_many(dict.fromkeys(self._keys[at : at + 1000], self._value), ttl_ms=self._options["ttl_ms"])
+        keys, value = self._data.keys, self._data.value
+        for at in range(0, len(keys), 1000):
+            collection.put_many(dict.fromkeys(keys[at : at + 1000], value), ttl_ms=self._options["ttl_ms"])
         return collection
 
     def _put_and_clear(self) -> None:
         fresh, parts = self._client.collection("n/", keyspace="tagged", hash_tag=True), (os.urandom(4).hex(),)
-        fresh.put_many(((*parts, number), self._value) for number in range(1000))
-        _expect(range(fresh.clear(parts)), 1000)
+        fresh.put_many(((*parts, number), self._data.value) for number in range(1000))
+        expect(range(fresh.clear(parts)), 1000)
 
     def _start_watch(self) -> None:
         with self._tagged.watch(initial=False):
@@ -144,8 +154,8 @@ class Calls:
 
     @cached_property
     def _redis(self) -> redis.Redis:
-        gateway, value = self._gateway[0], json.dumps(self._value)
-        items = {f"{tenant}/{number}": value for tenant, number in self._keys}
+        gateway, value = self._gateway[0], json.dumps(self._data.value)
+        items = {f"{tenant}/{number}": value for tenant, number in self._data.keys}
         self._client.put_many(items, keyspace="redis", ttl_ms=self._options["ttl_ms"], raise_on_error=True)
         return gateway
 
@@ -157,7 +167,7 @@ class Calls:
         assert response.status == 200, body
 
 
-def _expect(results: Sized, count: int) -> None:
+def expect(results: Sized, count: int) -> None:
     assert len(results) == count, f"found {len(results)} of {count} keys"
 
 
@@ -166,21 +176,23 @@ def _transfer(transaction: Any) -> None:
         transaction.put(key, str(int(transaction.get(key) or 0) + amount))
 
 
+def serve(cases: dict[str, Callable[[], object]], cpu_seconds: Callable[[], float]) -> None:
+    """Answer an empty request with the names of the cases, and any other with the measurement of one case."""
+    for request in map(json.loads, sys.stdin):
+        if not request:
+            print(json.dumps({"cases": [*cases]}), flush=True)
+            continue
+        call, count, cpu_before, started_at = cases[request["case"]], 0, cpu_seconds(), time.perf_counter()
+        while (seconds := time.perf_counter() - started_at) < request["seconds"] or not count:
+            call()
+            count += 1
+        print(json.dumps({"calls": count, "seconds": seconds, "cpu": cpu_seconds() - cpu_before}), flush=True)
+
+
 def main() -> None:
     with ExitStack() as cleanup:
         calls = Calls(cleanup, json.loads(sys.argv[1]))
-        cases = calls.cases()
-        for request in map(json.loads, sys.stdin):
-            if not request:
-                print(json.dumps({"cases": [*cases]}), flush=True)
-                continue
-            call, count, cpu_seconds, started_at = cases[request["case"]], 0, calls.cpu_seconds(), time.perf_counter()
-            while (seconds := time.perf_counter() - started_at) < request["seconds"] or not count:
-                call()
-                count += 1
-            print(
-                json.dumps({"calls": count, "seconds": seconds, "cpu": calls.cpu_seconds() - cpu_seconds}), flush=True
-            )
+        serve(calls.cases(), calls.cpu_seconds)
 
 
 if __name__ == "__main__":

@@ -15,13 +15,13 @@ from typing import Any
 
 from benchmarks.harness.measurement import BenchmarkError
 from benchmarks.harness.processes import HOST, Children, module, run
+from benchmarks.systems.mongodb import start_replica_set
 from benchmarks.systems.redis import start_servers
 from benchmarks.ycsb.workload import RECORDS, Calls, Record, modified
 from kvbus import AsyncClient, Client
 from kvbus.local.config_files import KEYS as KEYS_FOLDER
 from kvbus.security.key_files import FIRST_CLIENT
 from tests.live.local_cluster import LocalCluster
-from tests.live.ports import free_base_port
 
 _MEMBERS = 3
 _PREFIX = "users/"
@@ -122,14 +122,8 @@ class MongoDb:
 
     name = "MongoDB"
 
-    def __init__(self, hosts: list[str], pem: Path) -> None:
-        self._url = f"mongodb://{','.join(hosts)}/?replicaSet=ycsb&w=majority&journal=true&readConcernLevel=majority"
-        self._options = {
-            "tls": True,
-            "tlsCAFile": str(pem),
-            "tlsCertificateKeyFile": str(pem),
-            "serverSelectionTimeoutMS": _START_SECONDS * 1000,
-        }
+    def __init__(self, url: str) -> None:
+        self._url = url
 
     @staticmethod
     def missing() -> str | None:
@@ -139,20 +133,15 @@ class MongoDb:
     @classmethod
     def start(cls, children: Children, keys: list[str]) -> MongoDb:
         """Start the members, and write each key once."""
-        first, pem = free_base_port(1), _create_certificate(children.folder / "mongodb.pem")
-        hosts = [cls._start_member(children, port, pem) for port in range(first, first + _MEMBERS)]
-        store, connect = cls(hosts, pem), import_module("pymongo").MongoClient
-        with connect(hosts[0], directConnection=True, **store._options) as client:
-            members = [{"_id": number, "host": host} for number, host in enumerate(hosts)]
-            client.admin.command("replSetInitiate", {"_id": "ycsb", "members": members})
-        with connect(store._url, **store._options) as client:
+        url, _ = start_replica_set(children, _create_certificate(children.folder / "mongodb.pem"))
+        with import_module("pymongo").MongoClient(url) as client:
             client.ycsb.users.insert_many([{"_id": key, **RECORDS[0]} for key in keys])
             client.ycsb.pool.insert_many([{"_id": number} for number in range(3)])
-        return store
+        return cls(url)
 
     @contextmanager
     def connect(self, callers: int) -> Generator[Calls[object]]:
-        with import_module("pymongo").MongoClient(self._url, **self._options) as client:
+        with import_module("pymongo").MongoClient(self._url) as client:
             cursors = self._exhaust_cursors(client, callers)
             for cursor in cursors:
                 next(cursor)
@@ -171,7 +160,7 @@ class MongoDb:
 
     @asynccontextmanager
     async def connect_async(self, callers: int) -> AsyncGenerator[Calls[Awaitable[object]]]:
-        async with import_module("pymongo").AsyncMongoClient(self._url, **self._options) as client:
+        async with import_module("pymongo").AsyncMongoClient(self._url) as client:
             cursors = self._exhaust_cursors(client, callers)
             for cursor in cursors:
                 await anext(cursor)
@@ -196,18 +185,6 @@ class MongoDb:
         """
         exhaust = import_module("pymongo").CursorType.EXHAUST
         return [client.ycsb.pool.find(cursor_type=exhaust, batch_size=2) for _ in range(count)]
-
-    @staticmethod
-    def _start_member(children: Children, port: int, pem: Path) -> str:
-        name = f"mongod-{port}"
-        (data := children.folder / f"{name}.data").mkdir()
-        command = [
-            "mongod", "--replSet", "ycsb", "--bind_ip", HOST, "--nounixsocket", "--port", str(port),
-            "--dbpath", str(data), "--wiredTigerCacheSizeGB", "0.25",
-            "--tlsMode", "requireTLS", "--tlsCertificateKeyFile", str(pem), "--tlsCAFile", str(pem),
-        ]  # fmt: skip
-        children.wait_for_port(name, children.spawn(name, command), port, _START_SECONDS)
-        return f"{HOST}:{port}"
 
     @staticmethod
     def _update(users: Any, key: str, record: Record) -> Any:
