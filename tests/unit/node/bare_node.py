@@ -12,14 +12,14 @@ from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import Engine, EngineSettings
 from kvbus.sim.disk import MemoryDisk
-from kvbus_modes.ap import MODE
+from kvbus_modes import ap, cp
 from tests.conformance.example_mode import PrimaryPlugin
 from tests.workers import NO_WORKER
 
 
 def node(*plugin_names: str, engine: Engine | None = None) -> Node:
     """Return the first of two members, with one keyspace for each of the named modes."""
-    plugins = {plugin.name: plugin for plugin in (MODE, PrimaryPlugin())}
+    plugins = {plugin.name: plugin for plugin in (ap.MODE, cp.MODE, PrimaryPlugin())}
     members = [Member(name="n1", client="", peer="", gossip=""), Member(name="n2", client="", peer="", gossip="")]
     config = NodeConfig(
         name="n1", data_dir="", listen=Listen(client="", peer="", gossip="", http=""), cluster="c",
