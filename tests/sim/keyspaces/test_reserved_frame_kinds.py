@@ -1,4 +1,4 @@
-"""Third-party modes whose peer frame kinds are also used by the node itself."""
+"""Third-party modes whose peer frame kinds the node itself uses, or that the node cannot run for another reason."""
 
 import pytest
 
@@ -35,3 +35,13 @@ def test_a_mode_with_reserved_frame_kinds_cannot_be_added(monkeypatch, first_kin
 def test_a_configured_mode_with_reserved_frame_kinds_does_not_start(monkeypatch, first_kind):
     with pytest.raises(ConfigError, match=r"mode primary uses reserved peer frame kinds .*; change its frame_kinds"):
         cluster(monkeypatch, first_kind, keyspaces={"default": Keyspace(name="default", mode="primary")})
+
+
+def test_a_mode_that_does_not_inherit_from_mode_cannot_be_added(monkeypatch):
+    members = {name: value for name, value in vars(example_mode.PrimaryMode).items() if name != "__dict__"}
+    monkeypatch.setattr(example_mode.PrimaryPlugin, "create", type("PrimaryMode", (), members))
+    world = cluster(monkeypatch, 0x40)
+    code, message = refusal(ask(world, "n1", "admin.keyspace", name="new", mode="primary"))
+    assert code == "unsupported"
+    assert "does not inherit from kvbus.ports.Mode; add that base class" in message
+    assert all(process.is_up for process in world.processes.values())
