@@ -387,12 +387,13 @@ class Handshake:
         return Refusal(f"{self._local_hello.name} is restarting {purpose}")
 
     def _refuse_forgotten_growth(self, hello: Hello) -> Refusal | None:
-        """Stop serving if this node's topology has never had another member, although the sender has met this node.
+        """Stop serving if this node is its topology's only member, although an unknown sender has met this node.
 
-        The data directory then predates the first join. The node would otherwise serve as a separate cluster of one.
+        The data directory then predates the sender's join. The node would otherwise serve as a separate cluster of one.
         """
         local = self._local_hello
-        if len(self._members) > 1 or hello.knows != local.node_id or not self._is_ahead(hello):
+        has_met = hello.knows == local.node_id and hello.name not in self._members
+        if not has_met or sum(map(self._is_member, self._members)) > 1 or not self._is_ahead(hello):
             return None
         return Refusal(
             f"the data directory of {local.name} is from before {hello.name} joined; move it aside, and start "

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvbus.sim.chosen_documents import ChosenDocuments
 from tests.sim.membership import SPACES, end_moves, missing, write
 from tests.sim.node_requests import ask, order, refusal
 from tests.sim.restarts import restart_with_backup
@@ -226,6 +227,25 @@ def test_a_snapshot_of_the_only_member_does_not_serve_beside_a_member_that_joine
     world.roll_back("n1", image)
     world.timeline.run(10)
     assert not world.processes["n1"].node.is_ready()
+    code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
+    assert code == "shutting_down"
+    assert "start n1 empty and with [cluster] join" in message
+
+
+def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_member_that_joined_later(monkeypatch):
+    # The copy registers its new voter id at once, in an epoch that the cluster has already used for the join.
+    monkeypatch.setattr(ChosenDocuments, "record", lambda *_: None)
+    world = two_nodes(1)
+    world.kill("n2")
+    world.timeline.run(5)
+    order(world, "n1", "leave", name="n2", lost=True, force=True)
+    image = world.take_image("n1")
+    world.join("n3")
+    world.timeline.run(3)
+    end_moves(world)
+    image.restamp()
+    world.roll_back("n1", image)
+    world.timeline.run(10)
     code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
     assert code == "shutting_down"
     assert "start n1 empty and with [cluster] join" in message

@@ -200,6 +200,20 @@ def test_only_member_stops_serving_if_it_has_forgotten_a_join(names, hello, expe
 
 
 @pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        pytest.param("n4", Refusal("from before n4 joined", is_outdated=True, fences_receiver=True), id="unknown"),
+        pytest.param("n2", OUTDATED, id="a force-removed member may be left over"),
+    ],
+)
+def test_last_remaining_member_stops_serving_if_it_has_forgotten_a_join(name, expected):
+    members = topology("n1", "n2")
+    members.update(force_remove_members(members.state, "n2"))
+    shake = Handshake(LOCAL, members.index, {}, joined=True, topology=members)
+    assert_outcome(shake, {"name": name, "epoch": 9}, expected)
+
+
+@pytest.mark.parametrize(
     ("own", "hello", "fences_sender", "fences_receiver"),
     [
         ({}, {"knows": ""}, True, True),
