@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, cast
+from typing import NamedTuple, Self, TypeVar, cast
 
+from kvbus.backup.repository import Repository
 from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.client import AsyncClient
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError
-
-if TYPE_CHECKING:
-    from kvbus.backup.repository import Repository
 
 T = TypeVar("T")
 

@@ -8,6 +8,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from hashlib import sha256
 
+from zstandard import ZstdError, compress, decompress, frame_content_size
+
 from kvbus.backup.catalog import Catalog, Retention
 from kvbus.backup.manifest import Manifest, StoredPage, backup_time_ms
 from kvbus.backup.stores import PARTIAL_SUFFIX, open_store
@@ -70,11 +72,7 @@ class Repository:
         return sequence
 
     def check_objects(self, manifest: Manifest) -> None:
-        """Check that the store still has the objects that a backup has written.
-
-        Raises:
-            CorruptBackup: An object is missing.
-        """
+        """Raise ``CorruptBackup`` unless the store still has all objects that a backup has written."""
         listed = {name for name, _ in self._store.files(_OBJECTS)}
         for stored in manifest.objects:
             # A listing may lag behind the writes.
@@ -129,8 +127,6 @@ class Repository:
 
         An object that already exists is written again, so that a new backup never inherits a corrupt object.
         """
-        from zstandard import compress
-
         data = compress(page)
         name = sha256(data).hexdigest()
         self._store.write(_OBJECTS, name, data)
@@ -142,8 +138,6 @@ class Repository:
         Raises:
             CorruptBackup: The object is missing or corrupt.
         """
-        from zstandard import ZstdError, decompress, frame_content_size
-
         try:
             data = self._store.read(_OBJECTS, stored.name, min(stored.size_bytes, MAX_PAGE_BYTES))
         except FileNotFoundError as error:

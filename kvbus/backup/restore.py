@@ -15,6 +15,8 @@ from functools import partial
 from itertools import chain
 from time import monotonic
 
+from zstandard import compress
+
 from kvbus.backup.driver import Driver
 from kvbus.backup.extra_keys import ExtraKeys
 from kvbus.backup.manifest import Manifest, StoredPage
@@ -429,8 +431,6 @@ def _value_bytes(target: Target, survey: Survey) -> int:
 
 def _table_bytes(rows: Sequence[tuple[bytes, bytes]], mode: str, *, compresses: bool) -> int:
     """Estimate the size of keys and values in tables, whose small blocks compress less than a backup does."""
-    from zstandard import compress
-
     data = b"".join(chain.from_iterable(rows))
     step = max(len(data) // _SAMPLED_BLOCKS, _BLOCK_BYTES)
     blocks = [data[at : at + _BLOCK_BYTES] for at in range(0, len(data), step)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple, cast
@@ -73,8 +74,6 @@ def current_and_former_members(cluster: ClusterOptions) -> dict[str, Target]:
 
 def broadcast(nodes: Mapping[str, Target], operation: str, fields: Mapping[str, object]) -> list[NodeResult]:
     """Send ``admin.OPERATION`` to all ``nodes`` concurrently, and return the results in the order of ``nodes``."""
-    from concurrent.futures import ThreadPoolExecutor
-
     if not nodes:
         return []
     with ThreadPoolExecutor(min(_MAX_CONCURRENT, len(nodes))) as pool:

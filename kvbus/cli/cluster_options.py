@@ -19,21 +19,28 @@ _PANEL = "Connection"
 _URL_SCHEME = "kvbus://"
 
 
+def _read_url(connect: str | None) -> tuple[str | None, dict[str, object]]:
+    """Return the keyspace that a cluster URL names, if any, and the URL's options. A list of addresses has neither."""
+    if connect is None or not connect.startswith(_URL_SCHEME):
+        return None, {}
+    from kvbus.client.url import parse_url, split_options
+
+    keyspace, (location, options) = parse_url(connect).keyspace, split_options(connect)
+    return keyspace if location.removeprefix(_URL_SCHEME).partition("/")[2] else None, dict(options)
+
+
 def _apply_url(context: typer.Context, connect: str | None) -> str | None:
     """Make the keyspace and the timeout of a cluster URL the defaults of the command's options."""
     url = connect or (os.environ.get("KVBUS_CONNECT") if context.params.get("folder") is None else None)
-    if url is not None and url.startswith(_URL_SCHEME):
-        from kvbus.client.url import parse_url, split_options
-
-        try:
-            keyspace, (location, defaults) = parse_url(url).keyspace, split_options(url)
-        except ConfigError as error:
-            raise typer.BadParameter(str(error)) from None
-        # If --ks has no default, its absence has a meaning. For example, a URL must not make a backup partial.
-        has_default = any(each.name == "ks" and isinstance(each.default, str) for each in context.command.params)
-        if has_default and location.removeprefix(_URL_SCHEME).partition("/")[2]:
-            defaults["ks"] = keyspace
-        context.default_map = defaults
+    try:
+        keyspace, defaults = _read_url(url)
+    except ConfigError as error:
+        raise typer.BadParameter(str(error)) from None
+    # If --ks has no default, its absence has a meaning. For example, a URL must not make a backup partial.
+    has_default = any(each.name == "ks" and isinstance(each.default, str) for each in context.command.params)
+    if has_default and keyspace is not None:
+        defaults["ks"] = keyspace
+    context.default_map = defaults
     return connect
 
 
@@ -73,13 +80,7 @@ class ClusterOptions(NamedTuple):
 
     def url_keyspace(self) -> str | None:
         """Return the keyspace that the cluster URL names, if any."""
-        connect = self.or_environment().connect
-        if connect is None or not connect.startswith(_URL_SCHEME):
-            return None
-        from kvbus.client.url import parse_url, split_options
-
-        keyspace = parse_url(connect).keyspace
-        return keyspace if split_options(connect)[0].removeprefix(_URL_SCHEME).partition("/")[2] else None
+        return _read_url(self.or_environment().connect)[0]
 
     def default_keyspace(self) -> str:
         """Return the keyspace of the cluster URL, or else the default keyspace."""
@@ -87,12 +88,8 @@ class ClusterOptions(NamedTuple):
 
     def failure_timeout_ms(self) -> int:
         """Return the ``failure_timeout_ms`` of the cluster URL, or the default."""
-        connect = self.or_environment().connect
-        if connect is None or not connect.startswith(_URL_SCHEME):
-            return DEFAULT_FAILURE_TIMEOUT_MS
-        from kvbus.client.url import split_options
-
-        return cast("int", split_options(connect)[1].get("failure_timeout_ms", DEFAULT_FAILURE_TIMEOUT_MS))
+        options = _read_url(self.or_environment().connect)[1]
+        return cast("int", options.get("failure_timeout_ms", DEFAULT_FAILURE_TIMEOUT_MS))
 
     def local_folder(self) -> Path | None:
         """Return the directory of the local cluster that the options or the environment select, if any."""

@@ -5,14 +5,12 @@ from __future__ import annotations
 import re
 from functools import partial
 from inspect import cleandoc
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from typer import Typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup
 
 from kvbus.cli.option_values import check_option_values
-
-if TYPE_CHECKING:
-    from typer import Typer
 
 _PLACEHOLDERS = {
     "<bool>": "",

@@ -6,17 +6,15 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 from uuid import UUID
 
 import typer
 
+from kvbus.cli.connection import ClusterConnection
 from kvbus.client.collection.keys import Key, KeyFormat, Part, is_internal, split_key
 from kvbus.errors import NoQuorum, RequestTimeout
 from kvbus.system.byte_text import readable
-
-if TYPE_CHECKING:
-    from kvbus.cli.connection import ClusterConnection
 
 _ARRAY = """a JSON array of strings, integers and {"uuid": "…"}, such as '["acme", 88]'"""
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
+from pathlib import Path
 from time import monotonic
 from traceback import walk_tb
 from typing import TYPE_CHECKING
 
 import typer
 
-from kvbus.cli.manual import with_manual_paths
 from kvbus.core.backup.advice import SALVAGE_ADVICE
 from kvbus.errors import ClientError, ConfigError, KvbusError, NoQuorum
 from kvbus.system.byte_text import escape_controls, escape_json_controls, readable
@@ -40,6 +41,9 @@ _PRINTERS = ("rich.", "typer.", "kvbus.cli.error_handling")
 
 _LONGER_DEADLINE = "set a longer deadline_ms"
 _commands_with_deadline: list[typer.Context] = []
+_PACKAGE = Path(__file__).parent.parent
+"""A wheel has the manual inside the package, and a checkout has it next to the package."""
+_PAGE = re.compile(r"(?<![\w/.-])docs/[\w/-]+\.md")
 
 
 class Output(StrEnum):
@@ -156,6 +160,15 @@ def print_error(error: KvbusError, output: Output = Output.TABLE) -> None:
         print_json({"error": _error_map(error)})
     else:
         print_stderr(with_manual_paths(_line(error)))
+
+
+def with_manual_paths(message: str) -> str:
+    """Replace each page of the manual that ``message`` cites with the path at which it is installed."""
+
+    def installed(page: re.Match[str]) -> str:
+        return next((str(path) for root in (_PACKAGE, _PACKAGE.parent) if (path := root / page[0]).is_file()), page[0])
+
+    return _PAGE.sub(installed, message)
 
 
 def print_os_error(error: OSError, output: Output = Output.TABLE) -> None:

@@ -8,11 +8,7 @@ from kvbus.errors import ConfigError
 
 
 def require_posix(feature: str, alternative: str = "") -> None:
-    """Refuse ``feature`` on Windows. ``alternative`` is advice that works there.
-
-    Raises:
-        ConfigError: The system is Windows.
-    """
+    """Refuse ``feature`` on Windows with a ``ConfigError``. ``alternative`` is advice that works there."""
     if sys.platform == "win32":
         raise ConfigError(
             f"{feature} needs Linux or macOS; on Windows, use WSL 2{alternative and f', or {alternative}'}"

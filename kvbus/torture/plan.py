@@ -286,11 +286,7 @@ def read_plan(text: str) -> Plan:
 
 
 def _validate(plan: Plan) -> None:
-    """Validate the plan's sizes and the nodes, sides and probabilities of its faults.
-
-    Raises:
-        ConfigError: A value is invalid. The message identifies the field or the fault.
-    """
+    """Raise ``ConfigError`` unless the plan's sizes and the nodes, sides and probabilities of its faults are valid."""
     _check_swarm(plan)
     # In a swarm plan, the replication factor may exceed the initial number of nodes, because nodes can join later.
     max_replicas = 100 if plan.theme == SWARM else plan.nodes
@@ -349,11 +345,7 @@ def _validate(plan: Plan) -> None:
 
 
 def _check_swarm(plan: Plan) -> None:
-    """Check the parts of a plan that only the swarm and liveness themes support.
-
-    Raises:
-        ConfigError: Another theme uses one of them, or one of them is invalid.
-    """
+    """Raise ``ConfigError`` if a part that needs the swarm or liveness theme is invalid or has another theme."""
     failures = sum(fault.kind == "fail_permanently" for fault in plan.faults)
     if failures != (plan.theme == LIVENESS):
         raise ConfigError(f'a plan must have one fail_permanently if its theme is "{LIVENESS}", and none otherwise')

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from concurrent.futures import Executor
 
 _SWITCH_SECONDS = 0.0002
 
@@ -19,8 +16,6 @@ def request_thread() -> Generator[Executor]:
 
     Leaving the block does not wait for the thread. Closing the client stops any request that the thread is running.
     """
-    from concurrent.futures import ThreadPoolExecutor
-
     executor, interval = ThreadPoolExecutor(1), sys.getswitchinterval()
     # Shorten the switch interval. The thread releases the GIL at every socket call, and would by default wait 5 ms each
     # time to get it back.

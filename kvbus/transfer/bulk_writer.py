@@ -10,22 +10,20 @@ from hashlib import blake2s
 from itertools import accumulate, islice
 from math import inf
 from time import monotonic, sleep, time
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
+from kvbus.client import PutReply
+from kvbus.client.api.options import WriteOptions
 from kvbus.client.overload import OVERLOAD_PAUSES_SECONDS
+from kvbus.client.pipeline import Pipeline, Ticket
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.typed.values import encode_value
+from kvbus.core.typed.values import TypedValue, encode_value
 from kvbus.errors import ClientError, ConfigError, Overloaded, RequestTimeout, UnknownKeyspace
 from kvbus.system.byte_text import readable
 from kvbus.transfer.background import request_thread
-
-if TYPE_CHECKING:
-    from kvbus.client import PutReply
-    from kvbus.client.api.options import WriteOptions
-    from kvbus.client.pipeline import Pipeline, Ticket
-    from kvbus.core.typed.values import TypedValue
-    from kvbus.transfer.csv_tables import Entry
-    from kvbus.transfer.records import Record, Settings
+from kvbus.transfer.csv_tables import Entry
+from kvbus.transfer.dump_info import Dumps
+from kvbus.transfer.records import Record, Settings
 
 _CHUNK_RECORDS = 4096
 _MIN_BATCH_BYTES = 512 << 10
@@ -110,8 +108,6 @@ class BulkWriter:
         clock: Callable[[], float] | None = time,
         prepare: Callable[[str, Settings], None] = lambda keyspace, source: None,
     ) -> None:
-        from kvbus.transfer.dump_info import Dumps
-
         self.dumps = Dumps()
         self._clock = clock
         self._prepare = prepare

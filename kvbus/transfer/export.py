@@ -8,6 +8,7 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
+from gzip import GzipFile
 from itertools import islice
 from pathlib import Path
 from stat import S_IMODE, S_IRWXG
@@ -94,8 +95,6 @@ def open_output(path: Path | None) -> Generator[IO[bytes]]:
         if replaced is not None and sys.platform != "win32":
             _copy_permissions(replaced, file.fileno())
         if is_compressed:
-            from gzip import GzipFile
-
             with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
                 yield cast("IO[bytes]", packed)
         else:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from kvbus.backup.driver import Driver, Endpoint
+from kvbus.backup.repository import Repository
 from kvbus.cli.connection import ClusterConnection
 from kvbus.client import AsyncClient
-
-if TYPE_CHECKING:
-    from kvbus.backup.repository import Repository
 
 _DEADLINE_MS = 15_000
 

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic, time_ns
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from kvbus.backup.catalog import Retention
+from kvbus.backup.manifest import Manifest
+from kvbus.backup.procedure import Backup, BackupOptions
+from kvbus.backup.repository import CorruptBackup, MissingManifest, Repository
+from kvbus.backup.survey import survey_members
+from kvbus.cli.backup.connections import open_driver
 from kvbus.cli.backup.listing import LocationArgument, describe, report_degraded
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say, size_text, waiting
 from kvbus.errors import ClientError, ConfigError
-
-if TYPE_CHECKING:
-    from kvbus.backup.catalog import Retention
-    from kvbus.backup.manifest import Manifest
-    from kvbus.backup.procedure import BackupOptions
-    from kvbus.backup.repository import Repository
 
 
 def backup(
@@ -65,12 +66,6 @@ def backup(
         raise typer.BadParameter("--cl accepts only one; omit it for a backup that has all acknowledged writes")
     if node is not None and not (node and cl):
         raise typer.BadParameter("--node needs a member's name and --cl one, because one member may lack writes")
-    import asyncio
-
-    from kvbus.backup.catalog import Retention
-    from kvbus.backup.procedure import BackupOptions
-    from kvbus.backup.repository import Repository
-
     with report_errors(output):
         repository = Repository(location)
         # List the backups now, so that an unreachable store fails before the cluster does any work.
@@ -120,8 +115,6 @@ def apply_keep(
     repository: Repository, keep: int, new: Manifest, earlier: Collection[str], existing: Collection[str]
 ) -> Retention:
     """Delete the backups that ``--keep`` selects. Every error says that the backup ``new`` is complete."""
-    from kvbus.backup.repository import CorruptBackup, MissingManifest
-
     complete = f"backup {new.name} is complete, but --keep"
     try:
         retention = repository.prune(keep, new, earlier, existing)
@@ -143,10 +136,6 @@ async def _back_up(
     connection: ClusterConnection, repository: Repository, options: BackupOptions, progress: Callable[[int, int], None]
 ) -> tuple[Manifest, list[str]]:
     """Take a backup. Return its manifest and the names of all keyspaces of the cluster."""
-    from kvbus.backup.procedure import Backup
-    from kvbus.backup.survey import survey_members
-    from kvbus.cli.backup.connections import open_driver
-
     procedure, local_ms = Backup(options, progress), time_ns() // 1_000_000
     async with open_driver(connection, repository) as driver:
         manifest = procedure.manifest(await driver.run(procedure.run()), str(connection.hello["cluster"]), local_ms)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from kvbus.backup.catalog import Catalog
+from kvbus.backup.manifest import KeyspaceBackup, Manifest, backup_time_ms
+from kvbus.backup.repository import CorruptBackup, Repository
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import (
     EXIT_ERROR,
@@ -19,11 +22,6 @@ from kvbus.cli.output import (
     table,
     waiting,
 )
-
-if TYPE_CHECKING:
-    from kvbus.backup.catalog import Catalog
-    from kvbus.backup.manifest import KeyspaceBackup, Manifest
-    from kvbus.backup.repository import Repository
 
 LocationArgument = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX.", show_default=False)
@@ -39,9 +37,6 @@ def backups(
 
     The command exits with status 1 if it finds a damaged backup, and with status 3 if there is no backup.
     """
-    from kvbus.backup.manifest import backup_time_ms
-    from kvbus.backup.repository import Repository
-
     with report_errors(output):
         repository = Repository(location)
         catalog, corrupt = repository.catalog()
@@ -112,8 +107,6 @@ def report_earlier_data(catalog: Catalog, manifest: Manifest) -> None:
 
 
 def _inspect(repository: Repository, catalog: Catalog, manifest: Manifest, *, verify: bool) -> dict[str, Any]:
-    from kvbus.backup.repository import CorruptBackup
-
     problems: list[str] = []
     objects = manifest.objects if verify else []
     with waiting(f"verifying {manifest.name}", "objects") as progress:

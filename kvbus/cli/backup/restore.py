@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import signal
 from collections.abc import Mapping, Sequence
@@ -9,10 +10,18 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
+from typing import Annotated, NamedTuple, cast
 
 import typer
 
+from kvbus.backup.catalog import Catalog
+from kvbus.backup.manifest import Manifest, backup_name
+from kvbus.backup.page_writer import Counts
+from kvbus.backup.repository import CorruptBackup, MissingManifest, Repository
+from kvbus.backup.restore import Restore, cluster_clock, read_markers
+from kvbus.backup.survey import Survey, survey_members
+from kvbus.backup.targets import Target, select_targets
+from kvbus.cli.backup.connections import open_client, open_driver
 from kvbus.cli.backup.listing import LocationArgument, report_degraded, report_earlier_data
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.confirmation import confirm
@@ -20,15 +29,8 @@ from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.key_parts import KeyArguments
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
+from kvbus.core.backup.marker import Marker
 from kvbus.errors import ConfigError
-
-if TYPE_CHECKING:
-    from kvbus.backup.catalog import Catalog
-    from kvbus.backup.manifest import Manifest
-    from kvbus.backup.page_writer import Counts
-    from kvbus.backup.repository import Repository
-    from kvbus.backup.survey import Survey
-    from kvbus.backup.targets import Target
 
 _TIME = re.compile(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2}(?:[T ](?P<clock>[0-9:.]+)(?:Z|[+-][0-9:]+)?)?")
 _SPAN_MS = {0: 86_400_000, 2: 3_600_000, 4: 60_000, 6: 1000}
@@ -117,10 +119,6 @@ def restore(
     prefixes = KeyArguments(prefix, parts, hash_tag, is_prefix=True).possible_forms()
     if into is not None and len(ks or ()) != 1:
         raise typer.BadParameter("--into needs exactly one --ks, which names the keyspace in the backup")
-    import asyncio
-
-    from kvbus.backup.repository import Repository
-
     selection = _Selection(ks or (), into, prefixes, overwrite or exact, if_absent, exact, yes)
     with report_errors(output):
         repository = Repository(location)
@@ -151,12 +149,6 @@ async def _restore(
     connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, at: str | None
 ) -> tuple[Manifest, dict[str, Counts]]:
     """Restore the backup ``name``, which was chosen by its date. Unless ``at`` is that name, check the choice first."""
-    from kvbus.backup.repository import CorruptBackup, MissingManifest
-    from kvbus.backup.restore import Restore, cluster_clock
-    from kvbus.backup.survey import survey_members
-    from kvbus.backup.targets import select_targets
-    from kvbus.cli.backup.connections import open_client, open_driver
-
     async with open_driver(connection, repository) as driver:
         started = monotonic()
         survey = await driver.run(survey_members())
@@ -217,8 +209,6 @@ async def _stored_prefix(
     prefixes: Sequence[bytes],
 ) -> bytes:
     """Return the one of ``prefixes`` with which keys of the backup begin, or else keys of the cluster."""
-    from kvbus.cli.backup.connections import open_client
-
     if len(prefixes) == 1:
         return prefixes[0]
     tagged, plain = prefixes
@@ -255,10 +245,6 @@ async def _interrupted_restore(
     connection: ClusterConnection, survey: Survey, catalog: Catalog, selection: _Selection
 ) -> Manifest | None:
     """Return the backup that an earlier run of the same command has left unfinished, or None."""
-    from kvbus.backup.restore import read_markers
-    from kvbus.cli.backup.connections import open_client
-    from kvbus.core.backup.marker import Marker
-
     names = [selection.into] if selection.into else selection.keyspaces or survey.keyspaces
     async with open_client(connection) as client:
         markers = await read_markers(client, [name for name in names if name in survey.keyspaces])
@@ -301,8 +287,6 @@ def choose_backup(names: Sequence[str], at: str | None, location: str) -> str:
     Raises:
         ConfigError: The time is invalid, or no backup is old enough.
     """
-    from kvbus.backup.manifest import backup_name
-
     if not names:
         raise ConfigError(f"there is no complete backup in {location}; check the location")
     if at is None:

@@ -20,6 +20,7 @@ from kvbus.system.shell_quoting import shell_word
 
 _POLL_SECONDS = 0.5
 _DEADLINE_MS, _SURVEY_DEADLINE_MS = 15_000, 2000
+_IRREVERSIBLE = "if the original volumes still exist, mount them instead; accepting the loss cannot be undone"
 
 
 def accept_loss(
@@ -46,7 +47,9 @@ def accept_loss(
         obstacle = ""
         if descriptions:
             if not yes:
-                _confirm(losses)
+                if losses.report.is_data_lost:
+                    print_stderr(_IRREVERSIBLE)
+                confirm("Accept the loss?", "accept the loss")
             with connected(cluster) as connection:
                 # The node refuses the request if it has found a loss that the operator has not seen.
                 reply = connection.client.admin("accept_loss", {"epoch": losses.report.epoch}, deadline_ms=_DEADLINE_MS)
@@ -82,12 +85,6 @@ def _survey(cluster: ClusterOptions) -> Survey:
     """Ask all members, because one that has just started without its data may not know of the loss yet."""
     with connected(cluster) as connection:
         return survey_cluster(connection, _SURVEY_DEADLINE_MS)
-
-
-def _confirm(losses: ClusterLosses) -> None:
-    if losses.report.is_data_lost:
-        print_stderr("if the original volumes still exist, mount them instead; accepting the loss cannot be undone")
-    confirm("Accept the loss?", "accept the loss")
 
 
 def _wait_for_groups(cluster: ClusterOptions, epoch: int, partitions: Sequence[int], timeout: float) -> str:

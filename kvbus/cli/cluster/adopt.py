@@ -11,7 +11,10 @@ import typer
 
 from kvbus.cli.cluster.node import ConfigOption
 from kvbus.cli.output import Output, report_errors, say
+from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
+from kvbus.node.backup.adoption import adopt_directory
+from kvbus.runtime.disk.os_disk import OsDisk
 
 
 def adopt(
@@ -31,10 +34,6 @@ def adopt(
     their configuration files, wait for each other, raise the revisions of CP keyspaces and refuse the nodes of the
     original cluster. Repeating the command with the same token changes nothing.
     """
-    from kvbus.config.loader import load_config
-    from kvbus.node.backup.adoption import adopt_directory
-    from kvbus.runtime.disk.os_disk import OsDisk
-
     with report_errors(Output.TABLE):
         if not (word := token.strip()):
             raise ConfigError("--token is empty; choose a word for this restore, and use it on all nodes")

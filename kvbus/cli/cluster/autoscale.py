@@ -6,23 +6,22 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic, sleep, strftime
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from kvbus.autoscale.controller import Controller
+from kvbus.autoscale.metrics import AutoscaleMetrics
+from kvbus.autoscale.providers import Provider
+from kvbus.autoscale.providers.command import CommandProvider
+from kvbus.autoscale.settings import AutoscaleSettings, autoscale_settings
+from kvbus.autoscale.view import ClusterMonitor
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import addresses, key_for
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.config.schema import read_toml
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
-
-if TYPE_CHECKING:
-    from kvbus.autoscale.controller import Controller
-    from kvbus.autoscale.metrics import AutoscaleMetrics
-    from kvbus.autoscale.providers import Provider
-    from kvbus.autoscale.settings import AutoscaleSettings
-    from kvbus.autoscale.view import ClusterMonitor
 
 _POLICY_PANEL, _PROVIDER_PANEL = "Scaling policy", "Provider"
 
@@ -88,10 +87,6 @@ def autoscale(
 
     The autoscaler runs until you stop it. You can restart it on any machine.
     """
-    from kvbus.autoscale.controller import Controller
-    from kvbus.autoscale.metrics import AutoscaleMetrics
-    from kvbus.autoscale.settings import autoscale_settings
-
     folder, connect = cluster
     options = {
         "provider": provider, "dir": folder and str(folder), "connect": connect, "min": min_nodes, "max": max_nodes,
@@ -131,8 +126,6 @@ def cluster_monitor(cluster: ClusterOptions) -> ClusterMonitor:
 
     For a local cluster, the poller verifies each node's identity, because another process may have taken its port.
     """
-    from kvbus.autoscale.view import ClusterMonitor
-
     seeds = partial(addresses, cluster)
     key = key_for(cluster)
     return (
@@ -144,8 +137,6 @@ def cluster_monitor(cluster: ClusterOptions) -> ClusterMonitor:
 
 def _provider(settings: AutoscaleSettings, folder: Path | None) -> Provider:
     if settings.provider == "command":
-        from kvbus.autoscale.providers.command import CommandProvider
-
         return CommandProvider(settings.add_command, settings.remove_command)
     if settings.provider == "kubernetes":
         from kvbus.autoscale.providers.kubernetes import KubernetesProvider, connect, core_api

@@ -12,6 +12,9 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.core.authorization import ROLES
 from kvbus.errors import ConfigError
+from kvbus.local.folder import ClusterFolder
+from kvbus.security import new_keys
+from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, FIRST_CLIENT
 from kvbus.system.shell_quoting import shell_word
 
 _ROLE = "write"
@@ -75,9 +78,6 @@ def keygen(
 
 def _existing_keys() -> Path:
     """Return the default directory if it has credentials, and otherwise those of the local cluster in ``KVBUS_DIR``."""
-    from kvbus.local.folder import ClusterFolder
-    from kvbus.security.key_files import CLIENTS_FILE
-
     if (_DEFAULT_FOLDER / CLIENTS_FILE).exists():
         return _DEFAULT_FOLDER
     local = FROM_ENVIRONMENT.local_folder()
@@ -90,9 +90,6 @@ def _existing_keys() -> Path:
 
 
 def _for_the_cluster(folder: Path, replace: bool, drop_old: bool) -> None:
-    from kvbus.security import new_keys
-    from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, FIRST_CLIENT
-
     where, nodes = shell_word(folder), f"{CLUSTER_FILE} and {CLIENTS_FILE}"
     if drop_old:
         count = new_keys.drop_old_cluster_keys(folder)
@@ -111,9 +108,6 @@ def _for_the_cluster(folder: Path, replace: bool, drop_old: bool) -> None:
 
 
 def _for_a_client(folder: Path, client: str, role: str, keyspaces: list[str], replace: bool, drop_old: bool) -> None:
-    from kvbus.security import new_keys
-    from kvbus.security.key_files import CLIENTS_FILE
-
     nodes = f"copy {shell_word(folder / CLIENTS_FILE)} to all nodes, which read it within a second"
     if drop_old:
         count = new_keys.drop_old_client_keys(folder, client)

@@ -16,6 +16,8 @@ from kvbus.cli.confirmation import require_terminal
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.options import DEFAULT_DEADLINE_MS, OutputOption
 from kvbus.cli.output import Output, print_json, print_result, print_stderr, report_errors, say, table
+from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size
+from kvbus.cli.status.survey import survey_cluster
 from kvbus.core.capabilities import BUILT_IN, match_mode
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.keyspace_settings import SETTINGS, non_default_settings
@@ -88,9 +90,6 @@ def list_keyspaces(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOpt
 
     "stored" is the estimated size of all replicas on the members that respond. A quota limits the size on each node.
     """
-    from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, keyspace_size
-    from kvbus.cli.status.survey import survey_cluster
-
     with report_errors(output), connected(cluster) as connection:
         keyspaces = connection.keyspaces
         survey = survey_cluster(connection, DEFAULT_DEADLINE_MS, failed_deadline_ms=_FAILED_MEMBER_MS)

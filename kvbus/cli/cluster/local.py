@@ -11,13 +11,25 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvbus.cli.admin_requests import broadcast, describe_faults
 from kvbus.cli.cluster_options import ClusterOptions
+from kvbus.cli.connection import Target, connected, key_for
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say, table, waiting
+from kvbus.cli.status.ignored_modes import ignored_mode_warnings
 from kvbus.config.data_centres import Sites
 from kvbus.core.topology.document import Document
 from kvbus.errors import ConfigError, KvbusError
+from kvbus.local import launch
 from kvbus.local.folder import PORTS_PER_NODE, STOP_SECONDS, ClusterFolder, LocalNode, planned_node
+from kvbus.local.launch import (
+    StartedNode,
+    StartError,
+    is_catching_up,
+    readiness,
+    start_stopped,
+    wait_until_ready,
+)
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, ephemeral_overlap, free_base_port
 from kvbus.local.process import module_environment
@@ -84,7 +96,6 @@ def up(
         requested_keyspaces,
         write_configs,
     )
-    from kvbus.local.launch import StartError
 
     with report_errors(output):
         mode = None if mode is None else _installed_mode(mode)
@@ -131,7 +142,6 @@ def up(
 
 def _warn_of_ignored_modes(nodes: Sequence[LocalNode]) -> None:
     """Warn about the modes in the nodes' files that a switch overrides. The nodes only log that."""
-    from kvbus.cli.status.ignored_modes import ignored_mode_warnings
     from kvbus.local.config_files import configured_modes
 
     if (document := newest_document(nodes)) is None:
@@ -159,7 +169,6 @@ def _apply_keyspaces(
 ) -> None:
     """Make the running cluster's keyspaces match ``wanted``. Unless ``may_apply``, only report that they differ."""
     from kvbus.cli.cluster import apply
-    from kvbus.cli.connection import connected
     from kvbus.local.config_files import write_switched
 
     try:
@@ -209,8 +218,6 @@ def _rollback_on_failure(
 
     ``switches`` names the keyspaces whose modes the new settings change.
     """
-    from kvbus.local.launch import StartError
-
     try:
         yield
     except BaseException as error:
@@ -237,12 +244,10 @@ def _launch(cluster_folder: ClusterFolder, nodes: list[LocalNode]) -> None:
 
     Each PID is recorded as soon as its process exists.
     """
-    from kvbus.local.launch import StartedNode, start, wait_until_ready
-
     launched: list[StartedNode] = []
     try:
         for node in nodes:
-            launched.append(start(node))
+            launched.append(launch.start(node))
             known = [replace(each.node, pid=each.process.pid) for each in launched]
             cluster_folder.write(known + nodes[len(known) :])
         with waiting("starting") as progress:
@@ -375,8 +380,6 @@ def status(folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
 @app.command()
 def start(name: NameArgument, folder: FolderOption, output: OutputOption = Output.TABLE) -> None:
     """Start one stopped node and wait until it is ready."""
-    from kvbus.local.launch import is_catching_up, readiness, start_stopped, wait_until_ready
-
     with report_errors(output):
         cluster_folder = ClusterFolder(folder)
         started = start_stopped(cluster_folder, name)
@@ -435,9 +438,6 @@ def kill(name: NameArgument, folder: FolderOption, output: OutputOption = Output
 
 
 def _faults_at(folder: Path, nodes: Sequence[LocalNode]) -> list[str]:
-    from kvbus.cli.admin_requests import broadcast, describe_faults
-    from kvbus.cli.connection import Target, key_for
-
     key = key_for(ClusterOptions(folder))
     results = broadcast({node.name: Target(node.client, node.member_id(), key) for node in nodes}, "faults", {})
     return describe_faults([rule for response in results for rule in response.rules])

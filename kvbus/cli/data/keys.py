@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 import typer
 
@@ -49,15 +49,13 @@ from kvbus.cli.output import (
     table,
 )
 from kvbus.cli.whole_values import print_blocks, value_lines
+from kvbus.client import GetReply, PutReply
+from kvbus.client.api.options import WriteOptions
 from kvbus.core.capabilities import reported_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Unsupported, WrongType
 from kvbus.system.byte_text import bytes_for_json, readable
 from kvbus.system.shell_quoting import shell_word
-
-if TYPE_CHECKING:
-    from kvbus.client import GetReply, PutReply
-    from kvbus.client.api.options import WriteOptions
 
 _PUT_WITH_CONTEXT = "use kvbus put --ctx with the context from kvbus get --debug"
 
@@ -448,8 +446,6 @@ def _print_reply_details(connection: ClusterConnection, reply: PutReply | GetRep
 
     With ``--debug``, also print the causal context and the writes that it records.
     """
-    from kvbus.client import GetReply
-
     if reply.degraded:
         replicas = f"{reply.acks} replica{'s' if reply.acks != 1 else ''}"
         cause = "or had their data" if isinstance(reply, GetReply) else "to meet the keyspace's quorum"

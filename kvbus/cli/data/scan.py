@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -38,12 +38,10 @@ from kvbus.cli.output import (
     report_errors,
 )
 from kvbus.cli.whole_values import print_blocks, value_lines
+from kvbus.client import ScanEntry
 from kvbus.client.collection.keys import is_internal
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.system.byte_text import bytes_for_json, readable
-
-if TYPE_CHECKING:
-    from kvbus.client import ScanEntry
 
 
 def scan(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from os import fsencode
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -34,12 +34,10 @@ from kvbus.cli.output import (
     report_errors,
     say,
 )
+from kvbus.client import UpdateReply
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json, readable
-
-if TYPE_CHECKING:
-    from kvbus.client import UpdateReply
 
 MembersArgument = Annotated[list[str], typer.Argument(metavar="MEMBER...", help="One or more members.")]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from os import fsencode
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,12 +19,10 @@ from kvbus.cli.options import (
     TtlOption,
 )
 from kvbus.cli.output import Output, print_json, report_errors, say, table
+from kvbus.client import GetReply, TxnConflict
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import Conflict
 from kvbus.system.byte_text import bytes_for_json, readable
-
-if TYPE_CHECKING:
-    from kvbus.client import GetReply
 
 Texts = list[str] | None
 
@@ -55,8 +53,6 @@ def txn(
     This command requires a CP keyspace, and all keys must have the same hash tag. You can repeat --expect, --put,
     --delete, --get and --key-ttl-ms. If a key is not at its expected revision, nothing is written.
     """
-    from kvbus.client import TxnConflict
-
     revisions, ttls = _numbers(expect, "--expect", "KEY=REV"), _numbers(key_ttl, "--key-ttl-ms", "KEY=MS")
     values = _values(put)
     if ttl_ms is not None and not values:

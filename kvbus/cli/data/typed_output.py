@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json, readable
-
-if TYPE_CHECKING:
-    from kvbus.core.typed.values import TypedValue
 
 
 def collection_of(read: object) -> TypedValue | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,12 +13,10 @@ from kvbus.cli.data.typed_output import collection_json, collection_of, collecti
 from kvbus.cli.key_parts import key_labels
 from kvbus.cli.options import KeyspaceOption, OutputOption
 from kvbus.cli.output import Output, print_json, report_errors, say
+from kvbus.client.api.watch import Change
 from kvbus.client.collection.keys import is_internal
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.system.byte_text import bytes_for_json, readable
-
-if TYPE_CHECKING:
-    from kvbus.client.api.watch import Change
 
 PrefixArgument = Annotated[
     str, typer.Argument(metavar="[PREFIX]", help="Watch only keys with this prefix. Defaults to all keys.")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from time import perf_counter
 from typing import cast
@@ -14,7 +16,6 @@ from rich.table import Table
 
 from kvbus.cli.data.keys import clock_text
 from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
-from kvbus.cli.demo.dataset import records
 from kvbus.cli.demo.results import DemoFailed, Measurement, check, timed
 from kvbus.cli.status.survey import NodeReport
 from kvbus.client import Client
@@ -24,11 +25,36 @@ from kvbus.plugins import token_clock
 
 _CHUNK = 3000
 _WHILE_DEAD = 2000
+_LAST_CODE_POINT = 0x10FFFF
+# These two blocks have generated names. They would add about 100,000 nearly identical records.
+_BY_RULE = ("CJK UNIFIED IDEOGRAPH-", "HANGUL SYLLABLE ")
+
+
+def _records() -> Iterator[tuple[bytes, bytes]]:
+    """Yield a key such as ``U+0041`` and a small JSON record for each individually named Unicode character."""
+    for point in range(_LAST_CODE_POINT + 1):
+        character = chr(point)
+        name = unicodedata.name(character, "")
+        if name and not name.startswith(_BY_RULE):
+            yield f"U+{point:04X}".encode(), json.dumps(_fields(character, name), separators=(",", ":")).encode()
+
+
+def _fields(character: str, name: str) -> dict[str, object]:
+    fields: dict[str, object] = {"name": name, "category": unicodedata.category(character)}
+    optional = {
+        "bidirectional": unicodedata.bidirectional(character),
+        "decomposition": unicodedata.decomposition(character),
+        "combining": unicodedata.combining(character),
+        "numeric": unicodedata.numeric(character, None),
+        "upper": character.upper() if character.upper() != character else "",
+    }
+    fields.update((label, value) for label, value in optional.items() if value)
+    return fields
 
 
 def load_and_verify(cluster: TemporaryCluster, console: Console) -> list[Measurement]:
     """Run step 1: write the Unicode database through n1, and verify every byte by reading through n2."""
-    data = list(records())
+    data = list(_records())
     console.print(f"\n[bold]1  Load[/]  {len(data):,} named Unicode characters, one JSON record each, for example:")
     key, value = data[33]
     console.print(f"   {key.decode()}  {value.decode()}", style="dim", highlight=False)
@@ -115,10 +141,10 @@ def restart_node(cluster: TemporaryCluster, console: Console) -> list[Measuremen
     """Run step 4: restart n3 from its commit log, and read both its old data and the writes that it missed."""
     console.print("[bold]4  Restart n3[/]  from its commit log")
     restart_seconds = timed(partial(cluster.start, "n3"))
-    sample = list(records())[::34]
+    sample = list(_records())[::34]
     with cluster.client("n3") as client:
         keys = NodeReport(stats=cast("Mapping[str, int]", client.stats())).record_count or 0
-        check(keys >= sum(1 for _ in records()), "n3 recovers all its keys from its commit log")
+        check(keys >= sum(1 for _ in _records()), "n3 recovers all its keys from its commit log")
         for (key, value), reply in zip(
             sample, client.get_many([key for key, _ in sample], raise_on_error=True), strict=True
         ):

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from time import perf_counter
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import typer
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
 
+from kvbus.cli.demo import basics, cart, network_partition, scale, sloppy_quorum, switch, transfer
+from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
 from kvbus.cli.demo.results import Measurement
 from kvbus.cli.output import Output, report_errors
+from kvbus.local.temporary import TemporaryCluster
 from kvbus.system.shell_quoting import own_command
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 
 def demo(
@@ -27,30 +30,17 @@ def demo(
     shopping cart, transfers money in a transaction, switches a keyspace from AP to CP, and finally kills
     all owners of a key.
     """
-    from rich.console import Console
-
     console = Console()
     started_at = perf_counter()
     with report_errors(Output.TABLE):
-        measured = _scale(console) if scene == "scale" else _all(console, started_at)
+        measured = scale.run(console) if scene == "scale" else _all(console, started_at)
         _show(console, [*measured, Measurement("total demo time", f"{perf_counter() - started_at:.1f} s")])
         console.print(
             f"\nStart your own cluster:  {own_command()} cluster up --dir /tmp/kv", markup=False, highlight=False
         )
 
 
-def _scale(console: Console) -> list[Measurement]:
-    from kvbus.cli.demo import scale
-
-    console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, with more added under load")
-    return scale.run(console)
-
-
 def _all(console: Console, started_at: float) -> list[Measurement]:
-    from kvbus.cli.demo import basics, cart, network_partition, sloppy_quorum, switch, transfer
-    from kvbus.cli.demo.availability import KEYSPACES, AvailabilityTable
-    from kvbus.local.temporary import TemporaryCluster
-
     console.print("[bold]kvbus[/]: three nodes on this machine, N=3 R=2 W=2, every write fsynced to disk")
     availability = AvailabilityTable()
     keyspaces = {name: {"mode": mode.lower()} for mode, name in KEYSPACES.items()}
@@ -75,9 +65,6 @@ def _all(console: Console, started_at: float) -> list[Measurement]:
 
 
 def _show(console: Console, measured: Sequence[Measurement]) -> None:
-    from rich.markup import escape
-    from rich.table import Table
-
     table = Table("measurement", "result", title="Measurements", title_justify="left")
     for row in measured:
         table.add_row(row.what, escape(row.figure))

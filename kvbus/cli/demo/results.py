@@ -24,11 +24,7 @@ class Measurement:
 
 
 def check(condition: bool, claim: str) -> None:
-    """Verify a claim that the demo makes.
-
-    Raises:
-        DemoFailed: The condition is false.
-    """
+    """Raise ``DemoFailed`` unless a claim that the demo makes holds."""
     if not condition:
         raise DemoFailed(f"demo check failed: {claim}")
 

@@ -44,6 +44,7 @@ class _DemoProvider(LocalProvider):
 
 def run(console: Console) -> list[Measurement]:
     """Raise and lower the load. Verify every reply, and verify every key at the end."""
+    console.print("[bold]kvbus autoscale[/]: three nodes on this machine, N=3 R=2 W=2, with more added under load")
     with TemporaryCluster(_MIN_NODES) as cluster:
         addresses = [node.client for node in cluster.nodes.values()]
         with Traffic(addresses) as traffic:

@@ -6,16 +6,26 @@ import sys
 from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated, NamedTuple
 
 import typer
 
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, print_json, print_stderr, say, table
 from kvbus.errors import HistoryError
-
-if TYPE_CHECKING:
-    from kvbus.testing import History, Verdict
+from kvbus.testing import (
+    History,
+    Verdict,
+    availability,
+    convergence,
+    growing_revisions,
+    linearizability,
+    lost_writes,
+    parsed_history,
+)
+from kvbus.testing.history import REGISTER_KINDS, SET_KINDS
+from kvbus.testing.linearizability import DEFAULT_BUDGET
+from kvbus.testing.wording import counted
 
 _VERDICT_LABELS = {True: "passes", False: "FAILS", None: "undecided"}
 
@@ -25,6 +35,9 @@ class Model(StrEnum):
 
     REGISTER = "register"
     SET = "set"
+
+
+_KINDS = {Model.REGISTER: REGISTER_KINDS, Model.SET: SET_KINDS}
 
 
 class Row(NamedTuple):
@@ -65,7 +78,7 @@ def check_history(
     except (HistoryError, OSError) as error:
         _report_bad_input(file, error, output)
         raise typer.Exit(EXIT_USAGE) from error
-    unchecked = sum(1 for each in history.operations if each.op not in _kinds(model))
+    unchecked = sum(1 for each in history.operations if each.op not in _KINDS[model])
     rows = _run_checkers(history, model, budget)
     passes = all(row.verdict.passed for row in rows if row.decides)
     if output is Output.JSON:
@@ -81,21 +94,13 @@ def check_history(
 
 
 def _read(file: str, model: Model) -> History:
-    from kvbus.testing import parsed_history
-
     history = parsed_history(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes())
     if not history.operations:
         raise HistoryError("the history has a header but no operations; record the clients' requests and replies")
-    if not any(each.op in _kinds(model) for each in history.operations):
+    if not any(each.op in _KINDS[model] for each in history.operations):
         other = Model.SET if model is Model.REGISTER else Model.REGISTER
-        raise HistoryError(f"the history has no operation of type {', '.join(_kinds(model))}; try --model {other}")
+        raise HistoryError(f"the history has no operation of type {', '.join(_KINDS[model])}; try --model {other}")
     return history
-
-
-def _kinds(model: Model) -> Sequence[str]:
-    from kvbus.testing.history import REGISTER_KINDS, SET_KINDS
-
-    return REGISTER_KINDS if model is Model.REGISTER else SET_KINDS
 
 
 def _report_bad_input(file: str, error: HistoryError | OSError, output: Output) -> None:
@@ -109,9 +114,6 @@ def _report_bad_input(file: str, error: HistoryError | OSError, output: Output) 
 
 
 def _run_checkers(history: History, model: Model, budget: int | None) -> list[Row]:
-    from kvbus.testing import availability, convergence, growing_revisions, linearizability, lost_writes
-    from kvbus.testing.linearizability import DEFAULT_BUDGET
-
     if model is Model.REGISTER:
         first, second = linearizability(history, budget=budget or DEFAULT_BUDGET), growing_revisions(history)
     else:
@@ -127,7 +129,7 @@ def _print_json(history: History, model: Model, rows: Sequence[Row], passes: boo
             "model": model.value,
             "header": history.header,
             "operations": len(history.operations),
-            "keys": len(_keys(history)),
+            "keys": _key_count(history),
             "not_judged": unchecked,
             "passes": passes,
             "verdicts": [
@@ -147,9 +149,7 @@ def _print_json(history: History, model: Model, rows: Sequence[Row], passes: boo
 
 
 def _print_table(history: History, model: Model, rows: Sequence[Row], passes: bool) -> None:
-    from kvbus.testing.wording import counted
-
-    say(f"{counted(len(history.operations), 'operation')} on {counted(len(_keys(history)), 'key')}, model {model}\n")
+    say(f"{counted(len(history.operations), 'operation')} on {counted(_key_count(history), 'key')}, model {model}\n")
     table(
         ["checker", "verdict", "checked", "reason"],
         [[row.verdict.checker, _verdict_label(row), str(row.verdict.judged), row.verdict.reason] for row in rows],
@@ -171,5 +171,5 @@ def _verdict_label(row: Row) -> str:
     return word if row.decides else f"({word.lower()})"
 
 
-def _keys(history: History) -> dict[str, None]:
-    return dict.fromkeys(each.key for each in history.operations)
+def _key_count(history: History) -> int:
+    return len({each.key for each in history.operations})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, cast
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -42,7 +42,7 @@ def drop(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Drop messages at random. --chance 1 drops every message, so the link goes down."""
-    _inject(_rule("drop", ways, chance=chance), cluster, output)
+    _inject("drop", ways, cluster, output, chance=chance)
 
 
 @app.command()
@@ -56,7 +56,7 @@ def delay(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Delay messages without reordering them."""
-    _inject(_rule("delay", ways, ms=ms, jitter_ms=jitter_ms), cluster, output)
+    _inject("delay", ways, cluster, output, ms=ms, jitter_ms=jitter_ms)
 
 
 @app.command()
@@ -67,7 +67,7 @@ def duplicate(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Duplicate messages at random."""
-    _inject(_rule("duplicate", ways, chance=chance), cluster, output)
+    _inject("duplicate", ways, cluster, output, chance=chance)
 
 
 @app.command()
@@ -80,7 +80,7 @@ def clog(
 
     Once 16 MiB of messages are held, further messages are dropped.
     """
-    _inject(_rule("clog", ways), cluster, output)
+    _inject("clog", ways, cluster, output)
 
 
 @app.command()
@@ -142,18 +142,15 @@ def _sum(rules: Sequence[Mapping[str, object]], name: str) -> str:
     return str(sum(cast("int", rule[name]) for rule in rules))
 
 
-def _rule(kind: str, ways: str, *, chance: float = 1.0, ms: int = 0, jitter_ms: int = 0) -> Rule:
-    try:
-        return Rule(kind=kind, sides=ways, chance=chance, ms=ms, jitter_ms=jitter_ms)
-    except ConfigError as error:
-        raise typer.BadParameter(str(error)) from error
-
-
-def _inject(rule: Rule, cluster: ClusterOptions, output: Output) -> None:
+def _inject(kind: str, sides: str, cluster: ClusterOptions, output: Output, **effect: Any) -> None:
     """Install the fault rule on each sending node.
 
     If a sender does not respond, install it on the receivers instead.
     """
+    try:
+        rule = Rule(kind=kind, sides=sides, **effect)
+    except ConfigError as error:
+        raise typer.BadParameter(str(error)) from error
     fields = {"kind": rule.kind, "chance": rule.chance, "ms": rule.ms, "jitter_ms": rule.jitter_ms}
     with report_errors(output):
         nodes = members(cluster)

@@ -3,26 +3,43 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, cast
+from time import monotonic
+from typing import Annotated, cast
 
 import typer
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_USAGE, Output, print_json, print_stderr, report_errors, say, table
+from kvbus.cli.output import (
+    EXIT_ERROR,
+    EXIT_INTERRUPTED,
+    EXIT_USAGE,
+    Output,
+    print_json,
+    print_stderr,
+    report_errors,
+    say,
+    table,
+)
 from kvbus.errors import ConfigError
+from kvbus.plugins import mode_name, mode_plugin
+from kvbus.system.child_process import exclude_cwd_from_child_imports
 from kvbus.system.shell_quoting import shell_word
-
-if TYPE_CHECKING:
-    from kvbus.torture.campaign import Campaign, Row
-    from kvbus.torture.plan import Plan
-    from kvbus.torture.run import Result
+from kvbus.torture.aliases import canonical
+from kvbus.torture.artifacts import run_and_save
+from kvbus.torture.campaign import Campaign, Journal, Row, parse_seeds, prepare, row_of, run_campaign
+from kvbus.torture.nemesis import ONLY_CP, THEMES
+from kvbus.torture.plan import OVERLOAD, SWARM_THEMES, Plan, read_plan
+from kvbus.torture.run import Result, run_plan
+from kvbus.torture.shrink import fails_checker, shrink
 
 _SEEDS = "1-20"
-_FAILED = 1
-_INTERRUPTED = 130
 _SHOWN_SEEDS = 10
 _MAX_SECONDS = 100_000.0
 
@@ -80,12 +97,6 @@ def torture(
     Each seed generates a plan, which consists of a workload and a fault schedule. A seed reproduces its run exactly.
     """
     with report_errors(output, unusable=EXIT_USAGE):
-        from kvbus.plugins import mode_name, mode_plugin
-        from kvbus.torture.aliases import canonical
-        from kvbus.torture.campaign import Campaign, parse_seeds
-        from kvbus.torture.nemesis import ONLY_CP, THEMES
-        from kvbus.torture.plan import OVERLOAD, SWARM_THEMES
-
         if theme in SWARM_THEMES and (mode is not None or nodes is not None):
             raise ConfigError(f"each {theme} seed chooses its own modes and cluster size; omit --mode and --nodes")
         mode, nodes = "ap" if mode is None else mode_name(mode), nodes or 5
@@ -114,19 +125,12 @@ def torture(
         else:
             failed = _many_runs(campaign, minutes, resume, jobs, output)
     if failed:
-        raise typer.Exit(_FAILED)
+        raise typer.Exit(EXIT_ERROR)
 
 
 def _many_runs(
     campaign: Campaign, minutes: float | None, resume: Path | None, jobs: int | None, output: Output
 ) -> bool:
-    import os
-    import signal
-    from time import monotonic
-
-    from kvbus.system.child_process import exclude_cwd_from_child_imports
-    from kvbus.torture.campaign import Journal, run_campaign
-
     exclude_cwd_from_child_imports()
     started_at = monotonic()
     journal = Journal(resume, campaign) if resume is not None else None
@@ -153,7 +157,7 @@ def _many_runs(
     _show_campaign(campaign, rows, monotonic() - started_at, processes, output)
     if is_stopped:
         print_stderr(f"stopped after {len(rows)} of {len(campaign.seeds)} seeds")
-        raise typer.Exit(_INTERRUPTED)
+        raise typer.Exit(EXIT_INTERRUPTED)
     if not rows:
         print_stderr("no seed was run; increase --minutes")
     return bool(_count_failing(rows)) or not rows
@@ -166,9 +170,6 @@ def _count_failing(rows: list[Row]) -> int:
 @contextmanager
 def _progress(total: int) -> Generator[Callable[[int, int], None]]:
     """Show a progress bar if standard error is a terminal, and yield ``advance(seeds, failing)`` to update it."""
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
     screen = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=screen, transient=True, disable=not screen.is_terminal) as bar:
@@ -229,9 +230,6 @@ def _show_verdicts(rows: list[Row]) -> None:
 
 
 def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shrinks: bool, output: Output) -> bool:
-    from kvbus.torture.artifacts import run_and_save
-    from kvbus.torture.campaign import prepare
-
     if plan is None and len(campaign.seeds) != 1:
         raise ConfigError("--save and --shrink need a single run; use one seed (--seeds 17) or --plan FILE")
     prepare()
@@ -244,8 +242,6 @@ def _one_run(campaign: Campaign, plan: Path | None, save: Path | None, shrinks: 
 
 
 def _read_plan(path: Path) -> Plan:
-    from kvbus.torture.plan import read_plan
-
     try:
         return read_plan(path.read_bytes().decode(errors="replace"))
     except ConfigError as error:
@@ -256,9 +252,6 @@ def _read_plan(path: Path) -> Plan:
 
 def _shrink_plan(plan: Plan) -> Plan:
     """Reduce a plan to a smaller plan that fails the first checker that the original fails."""
-    from kvbus.torture.run import run_plan
-    from kvbus.torture.shrink import fails_checker, shrink
-
     failures = run_plan(plan).failed()
     if not failures:
         print_stderr("nothing failed, so there is nothing to shrink")
@@ -273,8 +266,6 @@ def _shrink_plan(plan: Plan) -> Plan:
 
 
 def _show_run(result: Result, files: list[Path], output: Output) -> None:
-    from kvbus.torture.campaign import row_of
-
     row = row_of(result)
     if output is Output.JSON:
         plan = json.loads(result.plan.to_json())

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from asyncio import Event
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import addresses, expected_members, key_for
 from kvbus.cli.output import Output, report_errors, say
-
-if TYPE_CHECKING:
-    from asyncio import Event
+from kvbus.gateway.server import run_until_signal, running
+from kvbus.gateway.settings import REDIS_DEADLINE_MS, REDIS_MAX_CLIENTS, Address, Settings, parse_databases
+from kvbus.runtime.logs import configure_logs
+from kvbus.runtime.open_files import raise_open_files_limit
 
 _SECURITY = "Security"
 
@@ -86,11 +88,6 @@ def gateway(
 
     The gateway stores nothing, so you can run one next to each application. It runs until SIGTERM or Ctrl-C.
     """
-    from kvbus.gateway.server import run_until_signal, running
-    from kvbus.gateway.settings import REDIS_DEADLINE_MS, REDIS_MAX_CLIENTS, Address, Settings, parse_databases
-    from kvbus.runtime.logs import configure_logs
-    from kvbus.runtime.open_files import raise_open_files_limit
-
     redis_options = {
         "--db": db,
         "--create": create,

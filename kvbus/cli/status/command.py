@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 from kvbus.cli.admin_requests import describe_faults
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import NodeView, Progress, connected
+from kvbus.cli.connection import NodeView, connected
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -29,7 +29,7 @@ from kvbus.cli.status.findings import (
 from kvbus.cli.status.guarantees import guarantees, known_settings
 from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, history_size, keyspace_size, quota_warnings, stored_text
 from kvbus.cli.status.losses import ClusterLosses
-from kvbus.cli.status.survey import NodeReport, Survey, survey_cluster
+from kvbus.cli.status.survey import NodeReport, Progress, Survey, survey_cluster
 from kvbus.core.capabilities import keyspace_capabilities
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def status(
         print_json(status_report(survey))
         return
     _draw_nodes(survey)
-    if notes := [*_problems(survey), *_notes(survey)]:
+    if notes := [*_notes(survey)]:
         print_styled("")
         for text, colour in notes:
             print_styled(text, colour)
@@ -112,14 +112,10 @@ def _is_informative(heading: str, cells: Set[str]) -> bool:
     return len(cells) > 1 if heading in _HIDDEN_IF_UNIFORM else bool(cells)
 
 
-def _problems(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield each problem with its colour."""
-    for each in findings(survey):
-        yield each.message, "bold red" if each.about in ("data", "member", "keyspace") else "yellow"
-
-
 def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield notes with their colours, for example about rebalancing, clock skew and injected faults."""
+    """Yield the problems, and then notes about rebalancing, clock skew and the like, each with its colour."""
+    for finding in findings(survey):
+        yield finding.message, "bold red" if finding.about in ("data", "member", "keyspace") else "yellow"
     progress = Progress.of(survey.topology)
     if message := progress.text([node.name for node in survey.members if node.is_leaving], survey.reports.values()):
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast
 
 from kvbus.cli.connection import NodeView, moving_replicas
-from kvbus.cli.status.access_rules import Difference, rule_difference, unreadable_rules
 from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey, hint_holders, lost_links, skewed_clocks
 from kvbus.cluster.clock import TOLERANCE_MS
@@ -29,6 +28,8 @@ STYLES = {"good": "green", "warn": "yellow", "bad": "bold red"}
 _HUNG_ADVICE = "check its disk, and then restart or replace it"
 _FLAPPING_ADVICE = "it has failed repeatedly, so check its network, and its log for restarts"
 IS_READ_ONLY = "is read-only; check its log to see whether the disk is full"
+_ROLLOUT_SECONDS = 600
+"""The same threshold as in the alert KvbusAccessRulesDiffer."""
 
 
 class Finding(NamedTuple):
@@ -50,6 +51,16 @@ class MemberState(NamedTuple):
     tone: Literal["good", "warn", "bad"]
     problem: str = ""
     is_up: bool = False
+
+
+class _RuleDifference(NamedTuple):
+    """The names of the members that apply each version of the access rules, with the newest version first.
+
+    The difference ``is_lasting`` if two of the versions have both been in force for longer than a rollout takes.
+    """
+
+    versions: list[list[str]]
+    is_lasting: bool
 
 
 def findings(survey: Survey) -> list[Finding]:
@@ -108,17 +119,35 @@ def clock_warnings(survey: Survey) -> list[str]:
 
 def access_warnings(survey: Survey) -> list[str]:
     """Return a warning if the members have different access rules, unless a finding already reports that."""
-    difference = rule_difference(survey)
+    difference = _rule_difference(survey)
     return [] if difference is None or difference.is_lasting else [_difference_text(difference)]
 
 
+def _rule_difference(survey: Survey) -> _RuleDifference | None:
+    """Return how the members' rules differ, or None if they are equal. An open node reports no rules."""
+    ages: dict[int, dict[str, int]] = {}
+    for name, report in survey.reports.items():
+        if "access_rules_digest" in report.stats:
+            ages.setdefault(report.stats["access_rules_digest"], {})[name] = report.stats["access_rules_age_seconds"]
+    if len(ages) < 2:
+        return None
+    versions = sorted(ages.values(), key=lambda members: max(members.values()))
+    return _RuleDifference([list(members) for members in versions], max(versions[-2].values()) > _ROLLOUT_SECONDS)
+
+
 def _access_problems(survey: Survey) -> Iterator[Finding]:
-    yield from (Finding("member", name, message) for name, message in unreadable_rules(survey))
-    if (difference := rule_difference(survey)) is not None and difference.is_lasting:
+    for name, report in survey.reports.items():
+        if report.stats.get("access_rules_unreadable"):
+            message = (
+                f"{name} cannot read its clients.toml or its cluster.key, so it applies its previous access rules and "
+                "could not start again; correct the file that the event keys_not_read in its log names"
+            )
+            yield Finding("member", name, message)
+    if (difference := _rule_difference(survey)) is not None and difference.is_lasting:
         yield Finding("member", difference.versions[-1][0], _difference_text(difference))
 
 
-def _difference_text(difference: Difference) -> str:
+def _difference_text(difference: _RuleDifference) -> str:
     newest, *others = map(names, difference.versions)
     return (
         f"the access rules of {newest} differ from those of {', and from those of '.join(others)}; copy the current "

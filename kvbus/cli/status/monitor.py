@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from time import monotonic, time
-from typing import TYPE_CHECKING, Self, cast
+from typing import Self, cast
 
 from kvbus.cli.connection import ClusterConnection, Target, node_views
 from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, combine_reports, failed_report
+from kvbus.client import AsyncClient
 from kvbus.errors import ClientError, Unsupported
-
-if TYPE_CHECKING:
-    from kvbus.client import AsyncClient
 
 POLL_SECONDS = 1.0
 _START_SECONDS = 0.1
@@ -108,7 +106,5 @@ class Monitor:
 
 def direct_client(target: Target, deadline_ms: int) -> AsyncClient:
     """Open a client that sends all its requests to one member."""
-    from kvbus.client import AsyncClient
-
     address, member, key = target
     return AsyncClient(address, routing="direct", deadline_ms=deadline_ms, expected={address: member}, key=key)

@@ -57,14 +57,6 @@ class StatsWindow:
             return None
         return self.increase(name, _RATE_SECONDS) / (self._samples[-1][0] - started_at)
 
-    @property
-    def answers_per_second(self) -> float | None:
-        return self.per_second("answered_total")
-
-    @property
-    def busy_ms_per_second(self) -> float | None:
-        return self.per_second("loop_busy_ms_total")
-
     def latency_ms(self, share: float) -> float | None:
         """Estimate the recent latency quantile ``share`` in milliseconds, with the method that Prometheus uses."""
         rank = share * self.increase("answered_total", _RATE_SECONDS)

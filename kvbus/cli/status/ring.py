@@ -10,6 +10,7 @@ from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import NodeView, connected, moving_replicas
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, console, print_json, report_errors, say, table
+from kvbus.core.placement.table import LoadBound, PlacedNode, load_bounds
 
 _BAR = 16
 _GAP = "   "
@@ -61,8 +62,6 @@ def move_lines(counts: Mapping[tuple[str, str], int]) -> list[str]:
 
 
 def _loads(nodes: Sequence[NodeView], owners: Sequence[Sequence[int]]) -> list[dict[str, object]]:
-    from kvbus.core.placement.table import LoadBound, PlacedNode, load_bounds
-
     replica_counts = Counter(index for row in owners for index in row)
     first = Counter(row[0] for row in owners if row)
     current = [(index, node) for index, node in enumerate(nodes) if not node.is_gone]

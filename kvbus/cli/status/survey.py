@@ -2,23 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from time import time
-from typing import NamedTuple, cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
-from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens
+from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens, moving_replicas
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.health.probation import culprits
 from kvbus.core.topology.loss_report import LossReport
 from kvbus.errors import ClientError, Unsupported
 
+T = TypeVar("T")
 REPAIRED_KEYS = "ap_repaired_keys_total"
 _AWAITED = "ap_collection_waits_for_"
 _MAX_THREADS = 16
 _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
+
+
+class _Stat(Generic[T]):
+    """An attribute of :class:`NodeReport` that ``convert`` derives from one statistic, or from None if it is absent."""
+
+    def __init__(self, convert: Callable[[int | None], T], name: str) -> None:
+        self._convert, self._name = convert, name
+
+    def __get__(self, report: NodeReport, owner: type) -> T:
+        return self._convert(report.stats.get(self._name))
+
+
+def _figure(name: str) -> _Stat[int | None]:
+    return _Stat(lambda value: value, name)
+
+
+def _count(name: str) -> _Stat[int]:
+    return _Stat(lambda value: value or 0, name)
+
+
+def _flag(name: str) -> _Stat[bool]:
+    return _Stat(bool, name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +60,37 @@ class NodeReport:
     clock_ahead: float = 0.0
     """How many seconds, at least, the node's clock is ahead of this machine's. It is negative if the node is behind."""
 
+    record_count = _figure("engine_keys")
+    epoch = _figure("topology_epoch")
+    corrupt_tables = _count("engine_damaged_tables")
+    lost_partitions = _count("lost_partitions")
+    is_rolled_back = _flag("rolled_back")
+    fsync_wait_seconds = _count("fsync_wait_seconds")
+    """How long the fsync in flight has taken so far."""
+    clock_offset_ms = _count("clock_offset_ms")
+    """How far the node's clock is ahead of the cluster time."""
+    copied_replicas = _count("copied_replicas")
+    """The number of moving replicas that the node has copied, but does not own yet."""
+    copying_seconds_left = _count("copying_seconds_left")
+    flush_count = _count("engine_flushes")
+    maintenance_failures = _count("engine_maintenance_failures")
+    frozen_memtables = _count("engine_frozen_memtables")
+    is_compacting_all = _flag("engine_compacting_all")
+    table_bytes = _figure("engine_table_bytes")
+    disk_id = _figure("disk_id")
+    """A number that is equal for the nodes that share a file system."""
+    is_rebuilding = _flag("ap_filling")
+    is_learner = _flag("cp_learners")
+    """Whether the node has lost its voting record or its data in a Raft group."""
+    has_unrepairable_groups = _flag("cp_unrepairable_groups")
+    holds_replicas_of_others = _flag("ap_fallback_partitions")
+    is_repairing = _flag("ap_open_exchanges")
+    groups_led = _figure("cp_leaders")
+    groups_without_leader = _figure("cp_groups_without_leader")
+    flush_wait_seconds = _count("engine_flush_wait_seconds")
+    """How long the node has had a memtable to flush without completing a flush."""
+    is_read_only = _flag("engine_read_only")
+
     @property
     def version(self) -> str | None:
         """The node's kvbus version, or None if it reported none."""
@@ -46,36 +101,6 @@ class NodeReport:
         return cast("Sequence[str]", self.topology.get(condition, ()))
 
     @property
-    def record_count(self) -> int | None:
-        return self.stats.get("engine_keys")
-
-    @property
-    def epoch(self) -> int | None:
-        return self.stats.get("topology_epoch")
-
-    @property
-    def corrupt_tables(self) -> int:
-        return self.stats.get("engine_damaged_tables", 0)
-
-    @property
-    def lost_partitions(self) -> int:
-        return self.stats.get("lost_partitions", 0)
-
-    @property
-    def is_rolled_back(self) -> bool:
-        return bool(self.stats.get("rolled_back"))
-
-    @property
-    def fsync_wait_seconds(self) -> int:
-        """How long the fsync in flight has taken so far."""
-        return self.stats.get("fsync_wait_seconds", 0)
-
-    @property
-    def clock_offset_ms(self) -> int:
-        """How far the node's clock is ahead of the cluster time."""
-        return self.stats.get("clock_offset_ms", 0)
-
-    @property
     def is_time_confirmed(self) -> bool:
         return bool(self.stats.get("clock_confirmed", 1))
 
@@ -83,72 +108,9 @@ class NodeReport:
         """Return how far the node is behind in removing the deleted and expired keys of a mode."""
         return self.stats.get(f"{mode}_collection_lag_seconds", 0)
 
-    @property
-    def copied_replicas(self) -> int:
-        """The number of moving replicas that the node has copied, but does not own yet."""
-        return self.stats.get("copied_replicas", 0)
-
-    @property
-    def copying_seconds_left(self) -> int:
-        return self.stats.get("copying_seconds_left", 0)
-
-    @property
-    def flush_count(self) -> int:
-        return self.stats.get("engine_flushes", 0)
-
-    @property
-    def maintenance_failures(self) -> int:
-        return self.stats.get("engine_maintenance_failures", 0)
-
     def engine_figure(self, name: str) -> int | None:
         """Return one of the engine's own statistics for display, or None if the engine lacks it."""
         return self.stats.get(f"engine_{name}")
-
-    @property
-    def frozen_memtables(self) -> int:
-        return self.stats.get("engine_frozen_memtables", 0)
-
-    @property
-    def is_compacting_all(self) -> bool:
-        return bool(self.stats.get("engine_compacting_all"))
-
-    @property
-    def table_bytes(self) -> int | None:
-        return self.stats.get("engine_table_bytes")
-
-    @property
-    def disk_id(self) -> int | None:
-        """A number that is equal for the nodes that share a file system."""
-        return self.stats.get("disk_id")
-
-    @property
-    def is_rebuilding(self) -> bool:
-        return bool(self.stats.get("ap_filling"))
-
-    @property
-    def is_learner(self) -> bool:
-        """Whether the node has lost its voting record or its data in a Raft group."""
-        return bool(self.stats.get("cp_learners"))
-
-    @property
-    def has_unrepairable_groups(self) -> bool:
-        return bool(self.stats.get("cp_unrepairable_groups"))
-
-    @property
-    def holds_replicas_of_others(self) -> bool:
-        return bool(self.stats.get("ap_fallback_partitions"))
-
-    @property
-    def is_repairing(self) -> bool:
-        return bool(self.stats.get("ap_open_exchanges"))
-
-    @property
-    def groups_led(self) -> int | None:
-        return self.stats.get("cp_leaders")
-
-    @property
-    def groups_without_leader(self) -> int | None:
-        return self.stats.get("cp_groups_without_leader")
 
     @property
     def collection_waits_for(self) -> list[str]:
@@ -163,15 +125,6 @@ class NodeReport:
         return bool(self.stats.get(f"ap_rebuild_blocked_by_{member}"))
 
     @property
-    def flush_wait_seconds(self) -> int:
-        """How long the node has had a memtable to flush without completing a flush."""
-        return self.stats.get("engine_flush_wait_seconds", 0)
-
-    @property
-    def is_read_only(self) -> bool:
-        return bool(self.stats.get("engine_read_only"))
-
-    @property
     def disk_used_bytes(self) -> int | None:
         """The size of the node's commit log and tables, or None if it reported neither."""
         sizes = [self.stats[name] for name in ("engine_log_bytes", "engine_table_bytes") if name in self.stats]
@@ -181,6 +134,39 @@ class NodeReport:
     def disk_free_bytes(self) -> int | None:
         """The free space on the node's data disk, rounded down to a MiB, or None if it reported none."""
         return self.stats["disk_free_mib"] << 20 if "disk_free_mib" in self.stats else None
+
+
+class Progress(NamedTuple):
+    """Rebalancing progress: the number of replicas still to move, and the total number of replicas."""
+
+    moving: int
+    replicas: int
+
+    @classmethod
+    def of(cls, topology: Mapping[str, object]) -> Progress:
+        """Extract the progress from a ``topology`` reply."""
+        return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
+
+    def text(self, leaving: Sequence[str], reports: Collection[NodeReport]) -> str:
+        """Describe the progress, or return "" if no rebalancing is in progress.
+
+        ``leaving`` names the nodes that are being decommissioned, and ``reports`` has each node's report.
+        """
+        verb = "is" if len(leaving) == 1 else "are"
+        prefix = f"{', '.join(leaving)} {verb} leaving; " if leaving else ""
+        if leaving and not self.moving:
+            return f"{prefix}all replicas have moved, and their old copies are being removed"
+        if not self.moving:
+            return ""
+        description = f"{prefix}{self.moving} of {self.replicas} replicas are still to move"
+        if copied := sum(each.copied_replicas for each in reports):
+            description += f", {copied} of them copied already"
+        if seconds := max((each.copying_seconds_left for each in reports), default=0):
+            description += f"; about {seconds} s left" if seconds < 120 else f"; about {round(seconds / 60)} min left"
+        return description
+
+
+NO_REBALANCING = Progress(0, 0)
 
 
 class Survey(NamedTuple):
@@ -222,7 +208,6 @@ def survey_cluster(connection: ClusterConnection, deadline_ms: int, *, failed_de
 
     ``failed_deadline_ms``, if it is given, is the deadline for the members that are known to be hung or down.
     """
-    from concurrent.futures import ThreadPoolExecutor
 
     def query(node: NodeView) -> NodeReport:
         has_failed = node.is_hung or node.link == "down"

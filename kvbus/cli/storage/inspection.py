@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from textwrap import wrap
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from kvbus.cli.options import EngineOption, OutputOption
 from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, print_json, report_errors, say, table
 from kvbus.errors import ConfigError
-
-if TYPE_CHECKING:
-    from kvbus.ports.engine_tools import Damage, Inspection, Listing
+from kvbus.plugins import engine_tools
+from kvbus.ports.engine_tools import Damage, Inspection, Listing
+from kvbus.runtime.disk.os_disk import OsFolder
 
 DEFAULT_LIMIT = 50
 _INDENT = "  "
@@ -55,16 +56,10 @@ def inspect(
 
 
 def _inspected(path: Path, engine: str, limit: int, keys: bool) -> Inspection:
-    from kvbus.plugins import engine_tools
-    from kvbus.runtime.disk.os_disk import OsFolder
-
     if not path.is_file():
         raise ConfigError(f"{path} is not a file; name a log segment, table or manifest in a node's data_dir")
-    file = OsFolder(path.parent).open(path.name)
-    try:
+    with closing(OsFolder(path.parent).open(path.name)) as file:
         return engine_tools(engine).inspect(file, path.name, limit=limit, keys=keys)
-    finally:
-        file.close()
 
 
 def _print_object(path: Path, inspection: Inspection) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic, sleep
@@ -106,7 +107,6 @@ def repair(
 
 def is_repaired(before: Stats, now: Stats) -> bool:
     """Return whether no anti-entropy exchange is in progress."""
-    del before
     return not NodeReport(stats=now).is_repairing
 
 
@@ -121,7 +121,6 @@ def is_flushed(before: Stats, now: Stats) -> bool:
 
 def is_compacted(before: Stats, now: Stats) -> bool:
     """Return whether the requested compaction has finished."""
-    del before
     return not NodeReport(stats=now).is_compacting_all
 
 
@@ -165,8 +164,6 @@ def _run_job(
 def _wait(
     jobs: Sequence[JobProgress], nodes: Mapping[str, Target], is_done: Callable[[Stats, Stats], bool], timeout: float
 ) -> None:
-    from concurrent.futures import ThreadPoolExecutor
-
     with ThreadPoolExecutor(min(_MAX_THREADS, max(len(jobs), 1))) as pool:
         list(pool.map(partial(_poll_node, nodes, is_done, monotonic(), timeout), jobs))
 
@@ -206,8 +203,7 @@ def _draw(jobs: Sequence[JobProgress]) -> None:
 
 
 def _draw_repair(jobs: Sequence[JobProgress]) -> None:
-    sent = [_sent(each) for each in jobs]
-    rows = [[each.node, f"{count:,}", _state_text(each)] for each, count in zip(jobs, sent, strict=True)]
+    rows = [[each.node, f"{_sent(each):,}", _state_text(each)] for each in jobs]
     table(["node", "records sent", "state"], rows, wrapped=["state"])
 
 

@@ -6,10 +6,10 @@ Source: docs/operations/storage.md, "Verifying a data directory".
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from textwrap import wrap
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -18,9 +18,10 @@ from kvbus.cli.output import EXIT_ERROR, EXIT_USAGE, Output, console, print_json
 from kvbus.cli.storage.inspection import print_damage
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.errors import ConfigError
-
-if TYPE_CHECKING:
-    from kvbus.ports.engine_tools import FileReport
+from kvbus.node.verification import LostRecords, can_start, verify_directory
+from kvbus.plugins import engine_tools
+from kvbus.ports.engine_tools import FileReport
+from kvbus.runtime.disk.os_disk import OfflineFolder
 
 _IDENTITY = "node.json"
 _REPAIRS = (
@@ -63,18 +64,11 @@ def verify(
 
 @contextmanager
 def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]]:
-    from kvbus.node.verification import verify_directory
-    from kvbus.plugins import engine_tools
-    from kvbus.runtime.disk.os_disk import OfflineFolder
-
     if (data_dir / _ROCKS).is_dir():
         raise ConfigError(f"{data_dir} contains a RocksDB database, which verifies itself at start-up and on each read")
     tools = engine_tools(engine)
-    folder = OfflineFolder(data_dir)
-    try:
+    with closing(OfflineFolder(data_dir)) as folder:
         yield verify_directory(folder, tools)
-    finally:
-        folder.close()
 
 
 def _print_report(report: FileReport) -> None:
@@ -88,8 +82,6 @@ def _print_report(report: FileReport) -> None:
 
 
 def _print_sum(reports: list[FileReport]) -> None:
-    from kvbus.node.verification import LostRecords, can_start
-
     counts = {state: sum(report.state == state for report in reports) for state in ("ok", "damaged", "leftover")}
     size_bytes = sum(report.size_bytes for report in reports if report.state != "other")
     others = [report.name for report in reports if report.state == "other"]

@@ -17,8 +17,12 @@ from kvbus.cli.options import DeadlineOption, LevelOption
 from kvbus.cli.output import EXIT_NOT_FOUND, Output, fail_if_degraded, no_match_message, print_stderr, report_errors
 from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.core.placement.ring import partition_shift
+from kvbus.core.placement.tags import key_partition
 from kvbus.errors import Unsupported
 from kvbus.transfer.background import request_thread
+from kvbus.transfer.dump_info import with_dump_info
+from kvbus.transfer.export import open_output, output_format, record_pages
 
 _DEADLINE_MS = 30_000
 
@@ -56,9 +60,6 @@ def dump(
     The dump includes siblings, sets, maps and remaining TTLs. A majority of each key's owners must respond, unless you
     set --cl. The cluster keeps serving requests, and writes made during the dump may or may not be included.
     """
-    from kvbus.transfer.dump_info import with_dump_info
-    from kvbus.transfer.export import open_output, output_format, record_pages
-
     if all_keyspaces and ks is not None:
         raise typer.BadParameter("--ks and --all-keyspaces cannot be combined; omit one of them")
     with report_errors(Output.TABLE), connected(cluster, ks or cluster.default_keyspace(), "topology") as connection:
@@ -131,9 +132,6 @@ def _progress(connection: ClusterConnection) -> Generator[Callable[[str, bytes],
         return
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
-
-    from kvbus.core.placement.ring import partition_shift
-    from kvbus.core.placement.tags import key_partition
 
     partitions = cast("int", connection.topology["partitions"])
     shift = partition_shift(partitions)

@@ -13,7 +13,7 @@ from functools import cache
 from io import BufferedReader
 from pathlib import Path
 from time import monotonic, time
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import Annotated, cast
 
 import typer
 
@@ -40,17 +40,19 @@ from kvbus.cli.output import (
     say,
 )
 from kvbus.cli.transfer.progress import progress
+from kvbus.cli.transfer.revisions import Revisions
+from kvbus.client.api.options import WriteOptions
 from kvbus.client.collection.keys import KeyFormat
 from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ConfigError
 from kvbus.system.byte_text import readable
+from kvbus.system.text_files import is_encoding, opened_text
 from kvbus.transfer.bulk_writer import BulkWriter, Tally
-
-if TYPE_CHECKING:
-    from kvbus.client.api.options import WriteOptions
-    from kvbus.transfer.csv_tables import Entry
-    from kvbus.transfer.records import Version
+from kvbus.transfer.csv_tables import Columns, Entry
+from kvbus.transfer.dump_info import with_dumped_keyspaces
+from kvbus.transfer.file_formats import bounded_lines, entries
+from kvbus.transfer.records import BadRecord, StringVersion, Version, is_json
 
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
@@ -67,8 +69,6 @@ class Strings(StrEnum):
 
 
 def _encoding(given: str | None) -> str | None:
-    from kvbus.system.text_files import is_encoding
-
     if given is not None and not is_encoding(given):
         raise typer.BadParameter(
             f"{given!r} is not a known encoding; use one such as windows-1252, windows-1250 or macintosh"
@@ -167,12 +167,6 @@ def load(
     Invalid lines are reported and skipped, and all other records are stored. Existing values are overwritten, so it is
     safe to load the same file again.
     """
-    from kvbus.cli.transfer.revisions import Revisions
-    from kvbus.system.text_files import opened_text
-    from kvbus.transfer.csv_tables import Columns
-    from kvbus.transfer.dump_info import with_dumped_keyspaces
-    from kvbus.transfer.file_formats import bounded_lines, entries
-
     only = ks or cluster.url_keyspace()
     tally, keyspace = Tally(), only or DEFAULT_KEYSPACE
     is_redis = _URL.search(file) is not None and not os.access(file, os.F_OK)
@@ -306,8 +300,6 @@ def _in_collection(
     tally: Tally,
 ) -> Iterator[Entry]:
     """Encode keys and JSON strings as a collection does."""
-    from kvbus.transfer.records import BadRecord
-
     is_dump: bool | None = None
     for line, record in entries:
         if isinstance(record, ValueError):
@@ -331,8 +323,6 @@ def _in_collection(
 
 def _as_json(version: Version, strings: Strings | None, tally: Tally) -> Version:
     """Give a JSON string its quotes back, unless it holds the JSON itself. Other values stay as they are."""
-    from kvbus.transfer.records import BadRecord, StringVersion, Version, is_json
-
     value = version.value
     has_json = isinstance(value, bytes) and is_json(value)
     if not (isinstance(version, StringVersion) and isinstance(value, bytes)):

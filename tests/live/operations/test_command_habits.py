@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from kvbus.cli.manual import with_manual_paths
+from kvbus.cli.output import with_manual_paths
 from tests.live.local_cluster import local_cluster, run_kvbus
 
 

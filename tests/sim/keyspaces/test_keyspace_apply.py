@@ -40,7 +40,7 @@ def connect_commands(monkeypatch, world):
             raise results[0]
         return results[0]
 
-    for module in (connection, keyspace):
+    for module in (keyspace, local):
         monkeypatch.setattr(module, "connected", connected)
     monkeypatch.setattr(switch, "open_driver", lambda connection: nullcontext())
     monkeypatch.setattr(switch, "_perform", lambda driver, procedure: run(procedure))

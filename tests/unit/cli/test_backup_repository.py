@@ -233,7 +233,7 @@ def restore(monkeypatch):
         SimpleNamespace(run=survey),
         SimpleNamespace(hello={"cluster": "kv", "limits": {"value_bytes": 1}}),
     )
-    monkeypatch.setattr("kvbus.cli.backup.connections.open_driver", lambda *arguments: nullcontext(driver))
+    monkeypatch.setattr("kvbus.cli.backup.restore.open_driver", lambda *arguments: nullcontext(driver))
     monkeypatch.setattr(Restore, "run", read_values)
 
     def restore(repository, at=None):

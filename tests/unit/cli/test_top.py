@@ -8,8 +8,9 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from kvbus.cli.connection import NodeView, Progress
+from kvbus.cli.connection import NodeView
 from kvbus.cli.status.rates import StatsWindow
+from kvbus.cli.status.survey import Progress
 from kvbus.cli.status.top.load import load_sections
 from kvbus.cli.status.top.screen import frame
 from kvbus.core.metrics import Metrics

@@ -7,7 +7,7 @@ import tomli_w
 import typer
 
 from kvbus.autoscale.settings import autoscale_settings
-from kvbus.cli.cluster.init.scrape_targets import _http_address
+from kvbus.cli.cluster.init.node_files import _http_address
 from kvbus.cli.connection import _parse_address
 from kvbus.client.url import parse_addresses
 from kvbus.config.loader import load_config

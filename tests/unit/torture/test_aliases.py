@@ -39,7 +39,7 @@ def test_parameter_under_both_names_is_rejected():
 
 def test_both_names_of_a_theme_print_the_same_json(monkeypatch):
     # The command would otherwise change the log levels and the garbage collector of the test process.
-    monkeypatch.setattr("kvbus.torture.campaign.prepare", lambda: None)
+    monkeypatch.setattr("kvbus.cli.faults.torture.prepare", lambda: None)
     command = ["torture", "--seeds", "1", "--nodes", "2", "--seconds", "1", "--shrink", "-o", "json", "--theme"]
     by_name, by_alias = (json.loads(CliRunner().invoke(app, [*command, name]).stdout) for name in ("mixed", "storm"))
     assert by_alias == by_name

@@ -64,11 +64,7 @@ def backup_location(text: str) -> BackupLocation:
 
 
 def check_unscheduled(folder: Path) -> None:
-    """Check that no machine in ``folder`` has a backup timer.
-
-    Raises:
-        ConfigError: A machine has one.
-    """
+    """Raise ``ConfigError`` if a machine in ``folder`` has a backup timer."""
     for timer in folder.glob(f"*/{TIMER_FILE}"):
         raise ConfigError(
             f"{timer} already schedules backups; omit --backup-to, and edit {timer.with_name(SERVICE_FILE)} to change "
@@ -77,11 +73,7 @@ def check_unscheduled(folder: Path) -> None:
 
 
 def admin_key(folder: Path) -> Path:
-    """Return the credentials file that the backups use.
-
-    Raises:
-        ConfigError: The file is missing.
-    """
+    """Return the credentials file that the backups use. Raise ``ConfigError`` if it is missing."""
     path = folder / KEYS / f"{FIRST_CLIENT}.key"
     if not path.is_file():
         raise ConfigError(f"--backup-to needs {path}; copy the credentials of a client with the admin role there")

@@ -3,11 +3,27 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from kvbus.cli.cluster.init.backup_schedule import (
+    CRON_JOB_FILE,
+    ENVIRONMENT_FILE,
+    KEY_FILE,
+    SERVICE_FILE,
+    TIMER_FILE,
+    BackupLocation,
+    admin_key,
+    backup_location,
+    check_unscheduled,
+    write_backup_rule,
+    write_cron_job,
+    write_timer,
+)
 from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR, machines
+from kvbus.cli.cluster.init.node_files import CONFIG_FILE, scrape_targets
+from kvbus.cli.cluster.init.plan import KEYS, TARGET_FILE, TEMPLATE_UNIT_FILE, UNIT_FILE, Plan, plan
 from kvbus.cli.cluster.init.staging import check_absent, staging
 from kvbus.cli.cluster.init.templates import (
     KUBERNETES,
@@ -21,11 +37,9 @@ from kvbus.cli.cluster.init.templates import (
 )
 from kvbus.cli.output import Output, report_errors, say
 from kvbus.errors import ConfigError
+from kvbus.ports.disk import NEW_CLUSTER_NAME
+from kvbus.security.key_files import FIRST_CLIENT
 from kvbus.system.shell_quoting import shell_word
-
-if TYPE_CHECKING:
-    from kvbus.cli.cluster.init.backup_schedule import BackupLocation
-    from kvbus.cli.cluster.init.plan import Plan
 
 
 def init(
@@ -114,9 +128,6 @@ def init(
         return
     if kubernetes:
         raise typer.BadParameter("cannot be combined with --members", param_hint="--kubernetes")
-    from kvbus.cli.cluster.init.backup_schedule import admin_key, backup_location, check_unscheduled, write_timer
-    from kvbus.cli.cluster.init.plan import KEYS, plan
-
     with report_errors(Output.TABLE):
         location = None if backup_to is None else backup_location(backup_to)
         deployment = plan(
@@ -148,8 +159,6 @@ def init(
 
 
 def _rewrite_targets(folder: Path) -> None:
-    from kvbus.cli.cluster.init.scrape_targets import scrape_targets
-
     path = monitoring_folder(folder) / TARGETS_FILE
     if not has_own_targets(path.parent):
         raise ConfigError(f"{path} is missing or was not written by kvbus init; check --dir, or edit your own targets")
@@ -160,9 +169,6 @@ def _rewrite_targets(folder: Path) -> None:
 def _write_templates(
     folder: Path, image: str | None, backup_to: str | None, *, monitoring: bool, kubernetes: bool
 ) -> None:
-    from kvbus.cli.cluster.init.backup_schedule import backup_location, write_cron_job
-    from kvbus.cli.cluster.init.scrape_targets import scrape_targets
-
     location = None if backup_to is None else backup_location(backup_to)
     monitoring_name = monitoring_folder(folder).name
     check_absent(folder, [name for name, wanted in ((monitoring_name, monitoring), (KUBERNETES, kubernetes)) if wanted])
@@ -176,7 +182,12 @@ def _write_templates(
             if image is not None:
                 set_image(staged / KUBERNETES, image)
         elif location is not None:
-            _add_timer(folder, location)
+            # The cluster is already deployed.
+            check_unscheduled(folder)
+            machine_folder = write_timer(folder, None, location)
+            _print_preparation(machine_folder, location)
+            say(f"Copy the files in {shell_word(machine_folder)} to {CONFIG_DIR} on {machine_folder.name}.")
+            _print_timer_steps(machine_folder, location)
     if kubernetes:
         quoted = shell_word(folder / KUBERNETES)
         say(
@@ -194,33 +205,16 @@ def _write_templates(
 
 
 def _add_backup_rule(folder: Path) -> None:
-    from kvbus.cli.cluster.init.backup_schedule import write_backup_rule
-
     if path := write_backup_rule(folder):
         say(f"Copy {shell_word(path)} to Prometheus, which then alerts if no backup succeeds.")
 
 
-def _add_timer(folder: Path, location: BackupLocation) -> None:
-    """Schedule the backups of a cluster that is already deployed."""
-    from kvbus.cli.cluster.init.backup_schedule import check_unscheduled, write_timer
-
-    check_unscheduled(folder)
-    machine_folder = write_timer(folder, None, location)
-    _print_preparation(machine_folder, location)
-    say(f"Copy the files in {shell_word(machine_folder)} to {CONFIG_DIR} on {machine_folder.name}.")
-    _print_timer_steps(machine_folder, location)
-
-
 def _print_preparation(machine_folder: Path, location: BackupLocation) -> None:
-    from kvbus.cli.cluster.init.backup_schedule import ENVIRONMENT_FILE
-
     if location.is_bucket:
         say(f"First, enter the endpoint and the credentials for S3 in {shell_word(machine_folder / ENVIRONMENT_FILE)}.")
 
 
 def _print_timer_steps(machine_folder: Path, location: BackupLocation) -> None:
-    from kvbus.cli.cluster.init.backup_schedule import KEY_FILE, SERVICE_FILE, TIMER_FILE
-
     if not location.is_bucket:
         quoted = shell_word(location.text)
         say(
@@ -238,8 +232,6 @@ def _print_timer_steps(machine_folder: Path, location: BackupLocation) -> None:
 
 
 def _print_cron_job_steps(directory: Path, location: BackupLocation) -> None:
-    from kvbus.cli.cluster.init.backup_schedule import CRON_JOB_FILE
-
     if location.is_bucket:
         say("To schedule the backups, write the AWS_ variables for S3 to the file backup.env, and run:")
         say("  kubectl create secret generic kvbus-backup --from-env-file=backup.env")
@@ -260,11 +252,6 @@ def _print_monitoring(folder: Path) -> None:
 
 def _print_steps(folder: Path, deployment: Plan) -> None:
     """Print deployment commands that a user with root access can run unchanged."""
-    from kvbus.cli.cluster.init.node_files import CONFIG_FILE
-    from kvbus.cli.cluster.init.plan import KEYS, TARGET_FILE, TEMPLATE_UNIT_FILE, UNIT_FILE
-    from kvbus.ports.disk import NEW_CLUSTER_NAME
-    from kvbus.security.key_files import FIRST_CLIENT
-
     quoted = shell_word(folder)
     configs = f"{CONFIG_DIR}/{'*.toml' if deployment.is_secured or deployment.instances else CONFIG_FILE}"
     owned_files = f"{configs} {CONFIG_DIR}/*.key" if deployment.is_secured else configs

@@ -161,11 +161,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def check_data_centres(machine_list: Sequence[Machine]) -> None:
-    """Check that either all machines or none of them have a data centre.
-
-    Raises:
-        ConfigError: Only some machines have a data centre.
-    """
+    """Raise ``ConfigError`` if only some of the machines have a data centre."""
     without_dc = [each.name for each in machine_list if not each.dc]
     if without_dc and any(each.dc for each in machine_list):
         raise ConfigError(

@@ -1,14 +1,17 @@
-"""The configuration files of the nodes in the directory of ``kvbus init``: their names, and their validation."""
+"""The configuration files of the nodes in the directory of ``kvbus init``: their names, checks and addresses."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
+from kvbus.cli.cluster.init.machines import HTTP_PORT
 from kvbus.config.schema import read_settings, read_toml
+from kvbus.core.addresses import is_wildcard, join_address, split_address
 from kvbus.errors import ConfigError
+from kvbus.local.folder import ClusterFolder
 
 CONFIG_FILE = "kvbus.toml"
 NUMBERED_CONFIG_FILE = "kvbus-{}.toml"
@@ -42,11 +45,7 @@ def read_node_files(folder: Path) -> NodeFiles:
 
 
 def check_complete(configs: NodeFiles) -> None:
-    """Check that each file has the settings from which those of a joining node are derived.
-
-    Raises:
-        ConfigError: A file lacks one of them.
-    """
+    """Raise ``ConfigError`` if a file lacks a setting from which those of a joining node are derived."""
     has_security = any("security" in each for each in configs.values())
     for path, settings in configs.items():
         cluster = section(settings, "cluster")
@@ -62,3 +61,24 @@ def check_complete(configs: NodeFiles) -> None:
 def section(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
     """Return a section of a configuration file. A missing section is empty."""
     return cast("Mapping[str, object]", settings.get(name, {}))
+
+
+def scrape_targets(folder: Path) -> list[str]:
+    """Return the HTTP address of each node in the directory of ``kvbus init`` or of a local cluster.
+
+    Raises:
+        ConfigError: A node's configuration cannot be read.
+    """
+    if (local := ClusterFolder(folder)).exists():
+        return [node.http for node in local.nodes()]
+    return [_http_address(config) for config in read_node_files(folder).values()]
+
+
+def _http_address(config: Any) -> str:
+    address = str(config.get("listen", {}).get("http", f"127.0.0.1:{HTTP_PORT}"))
+    if not is_wildcard(address):
+        return address
+    node, members = config.get("node", {}), config.get("cluster", {}).get("initial_members", ())
+    client_address = next((each["client"] for each in members if each["name"] == node.get("name")), "")
+    host = node.get("host") or split_address(client_address)[0] or node.get("name")
+    return join_address(host, split_address(address)[1])

@@ -18,9 +18,9 @@ from kvbus.cli.cluster.init.node_files import (
     NodeFiles,
     check_complete,
     read_node_files,
+    scrape_targets,
     section,
 )
-from kvbus.cli.cluster.init.scrape_targets import scrape_targets
 from kvbus.cli.cluster.init.staging import check_absent, staging
 from kvbus.cli.cluster.init.templates import (
     MONITORING,

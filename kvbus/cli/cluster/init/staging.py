@@ -12,11 +12,7 @@ from kvbus.system.folders import make_folder, rename_durably, sync_tree
 
 
 def check_absent(folder: Path, names: Iterable[str]) -> None:
-    """Check that ``folder`` contains none of the ``names``.
-
-    Raises:
-        ConfigError: One of them exists.
-    """
+    """Raise ``ConfigError`` if ``folder`` contains one of the ``names``."""
     for name in names:
         if (folder / name).exists():
             raise ConfigError(f"{folder / name} already exists; move it, or choose another --dir")

@@ -9,6 +9,8 @@ import typer
 
 from kvbus.cli.faults.lab.cluster import LabCluster
 from kvbus.cli.faults.lab.namespaces import check_enclosed, ignore_interrupts
+from kvbus.cli.faults.lab.report import LabFailed, Report
+from kvbus.cli.faults.lab.scenario import run_scenario
 from kvbus.cli.output import Output, report_errors, say, waiting
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
@@ -31,11 +33,8 @@ def inside(
 
 
 def _run_and_report(cluster: LabCluster, output: Output) -> None:
-    from kvbus.cli.faults.lab.report import LabFailed, Report
-    from kvbus.cli.faults.lab.scenario import run_scenario
-
     names = cluster.network.names
-    announce = say if output is Output.TABLE else _discard
+    announce = say if output is Output.TABLE else lambda text: None
     announce(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
@@ -50,10 +49,6 @@ def _run_and_report(cluster: LabCluster, output: Output) -> None:
 def _run(command: list[str], cluster: LabCluster) -> int:
     code = subprocess.run(command, env=cluster.environment(), check=False).returncode
     return code if code >= 0 else 128 - code
-
-
-def _discard(text: str) -> None:
-    """Discard a progress line, so that it does not mix with JSON output."""
 
 
 if __name__ == "__main__":

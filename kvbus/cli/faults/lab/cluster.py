@@ -8,7 +8,7 @@ from dataclasses import replace
 from time import monotonic, sleep
 from typing import cast
 
-from kvbus.cli.faults.lab.network import LAB_VARIABLE, Network, address_of, new_network
+from kvbus.cli.faults.lab.network import FOLDER, LAB_VARIABLE, Network, address_of
 from kvbus.client import Client
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -26,7 +26,7 @@ class LabCluster:
     """A cluster of ``count`` nodes, each in its own network namespace. The nodes die when this process exits."""
 
     def __init__(self, count: int) -> None:
-        self.network: Network = new_network(count)
+        self.network = Network(FOLDER, [f"n{number + 1}" for number in range(count)])
         self.nodes: list[LocalNode] = [
             planned_node(self.network.folder, number, FIRST_PORT, host=address_of(number)) for number in range(count)
         ]

@@ -6,8 +6,11 @@ from typing import Annotated, NamedTuple, cast
 
 import typer
 
+from kvbus.cli.faults.lab.namespaces import run_in_namespaces
+from kvbus.cli.faults.lab.network import current_network
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_result, report_errors
+from kvbus.core.faults.partition_spec import parse_partition
 
 # The scenario needs three nodes, so that one side of a network partition can reach a write quorum of two and the other
 # side cannot. The upper limit exists because each node is a separate process.
@@ -72,9 +75,6 @@ def cut(
 
     Network partitions add up until you run "kvbus lab heal".
     """
-    from kvbus.cli.faults.lab.network import current_network
-    from kvbus.core.faults.partition_spec import parse_partition
-
     with report_errors(output):
         network = current_network()
         ways = parse_partition(sides, network.names)
@@ -88,16 +88,12 @@ def heal(output: OutputOption = Output.TABLE) -> None:
 
     The nodes reconnect within a few seconds.
     """
-    from kvbus.cli.faults.lab.network import current_network
-
     with report_errors(output):
         current_network().heal()
         print_result(output, {"cut": []}, "healed")
 
 
 def _enter(options: _LabOptions, command: list[str]) -> None:
-    from kvbus.cli.faults.lab.namespaces import run_in_namespaces
-
     with report_errors(options.output):
         code = run_in_namespaces(options.nodes, options.output, command)
     raise typer.Exit(code)

@@ -23,7 +23,6 @@ import sys
 import sysconfig
 from collections.abc import Sequence
 from select import select
-from types import FrameType
 from typing import NamedTuple
 
 from kvbus.cli.faults.lab.network import BRIDGE_RULES, DATA_MOUNT
@@ -132,50 +131,13 @@ def ignore_interrupts() -> None:
 
     This uses a handler that does nothing, because a child process would inherit ``SIG_IGN``.
     """
-    signal.signal(signal.SIGINT, _ignore_signal)
+    signal.signal(signal.SIGINT, lambda number, frame: None)
 
 
 def check_machine() -> None:
-    """Check that this machine can run a lab. The check creates only short-lived namespaces.
-
-    Raises:
-        ConfigError: A requirement is missing. The message names it and says how to get it.
-    """
+    """Raise ``ConfigError`` if this machine cannot run a lab. The check creates only short-lived namespaces."""
     check_user(sys.platform, os.geteuid())
     check_tools(os.environ.get("PATH", os.defpath))
-    _check_kernel()
-
-
-def check_user(platform: str, user: int) -> None:
-    """Check that the platform has network namespaces and that the user may create them.
-
-    Raises:
-        ConfigError: The platform is not Linux, or the user is not root.
-    """
-    if platform != "linux":
-        raise ConfigError("kvbus lab needs Linux network namespaces; run it on Linux, for example in a virtual machine")
-    if user != _ROOT:
-        again = f"sudo {shell_word(sys.executable)} -m kvbus lab"
-        raise ConfigError(f"kvbus lab needs root for its network namespaces; run: {again}")
-
-
-def check_tools(path: str) -> None:
-    """Check that all required tools are on ``path``, which has the format of the PATH variable.
-
-    Raises:
-        ConfigError: A tool is missing. The message names the tool and its package.
-    """
-    missing = [tool for tool in _PACKAGES if shutil.which(tool, path=path) is None]
-    if missing:
-        packages = " ".join(dict.fromkeys(_PACKAGES[tool] for tool in missing))
-        raise ConfigError(
-            f"kvbus lab cannot find {', '.join(missing)} on the PATH (is /usr/sbin on it?); "
-            f"install it, on Debian or Ubuntu with: apt-get install {packages}"
-        )
-
-
-def _check_kernel() -> None:
-    """Test each kernel feature that the lab needs, in short-lived namespaces."""
     for requirement in _REQUIREMENTS:
         process = subprocess.run((*_ENTER, *requirement.command), capture_output=True, text=True, check=False)
         if process.returncode:
@@ -186,5 +148,21 @@ def _check_kernel() -> None:
             )
 
 
-def _ignore_signal(number: int, frame: FrameType | None) -> None:
-    """Ignore the signal."""
+def check_user(platform: str, user: int) -> None:
+    """Raise ``ConfigError`` unless the platform has network namespaces and the user may create them."""
+    if platform != "linux":
+        raise ConfigError("kvbus lab needs Linux network namespaces; run it on Linux, for example in a virtual machine")
+    if user != _ROOT:
+        again = f"sudo {shell_word(sys.executable)} -m kvbus lab"
+        raise ConfigError(f"kvbus lab needs root for its network namespaces; run: {again}")
+
+
+def check_tools(path: str) -> None:
+    """Raise ``ConfigError`` unless all required tools are on ``path``, which has the format of the PATH variable."""
+    missing = [tool for tool in _PACKAGES if shutil.which(tool, path=path) is None]
+    if missing:
+        packages = " ".join(dict.fromkeys(_PACKAGES[tool] for tool in missing))
+        raise ConfigError(
+            f"kvbus lab cannot find {', '.join(missing)} on the PATH (is /usr/sbin on it?); "
+            f"install it, on Debian or Ubuntu with: apt-get install {packages}"
+        )

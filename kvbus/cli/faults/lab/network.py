@@ -20,7 +20,7 @@ from kvbus.local.folder import ClusterFolder
 LAB_VARIABLE = "KVBUS_LAB"
 # This path is a tmpfs on every Linux system, and the lab can safely mount its own tmpfs over it.
 DATA_MOUNT = "/dev/shm"
-_FOLDER = Path(DATA_MOUNT, "kvbus-lab")
+FOLDER = Path(DATA_MOUNT, "kvbus-lab")
 _BRIDGE = "kvbus-lab"
 _BRIDGE_ADDRESS = "10.77.0.254/24"
 _OUTER = "outer"
@@ -112,11 +112,6 @@ class Network:
         _run([*self.nsenter_prefix(_OUTER), "nft", "-f", "-"], text)
 
 
-def new_network(count: int) -> Network:
-    """Return an unbuilt network for ``count`` nodes named n1, n2 and so on."""
-    return Network(_FOLDER, [f"n{number + 1}" for number in range(count)])
-
-
 def current_network() -> Network:
     """Return the network of the lab that this process runs in.
 
@@ -136,11 +131,7 @@ def current_network() -> Network:
 
 
 def _run(command: Sequence[str], *lines: str) -> None:
-    """Run a tool with ``lines`` on its standard input.
-
-    Raises:
-        ConfigError: The tool failed.
-    """
+    """Run a tool with ``lines`` on its standard input, and raise ``ConfigError`` if it fails."""
     process = subprocess.run(command, input="\n".join(lines), capture_output=True, text=True, check=False)
     if process.returncode:
         stderr = " ".join(process.stderr.split())

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from functools import partial
 from time import perf_counter
-from types import TracebackType
-from typing import Self, cast
+from typing import cast
 
 from kvbus.cli.faults.lab import probe
 from kvbus.cli.faults.lab.cluster import LabCluster
 from kvbus.cli.faults.lab.network import address_of
 from kvbus.cli.faults.lab.report import Observation, Outcome, Report, answer_text, check, verdict
-from kvbus.client import Client, GetReply, PutReply
+from kvbus.client import GetReply, PutReply
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ClientError
 
@@ -22,7 +20,8 @@ class Observer:
     """Sends requests for two keys to the nodes of ``cluster`` and records the results in ``report``.
 
     ``key`` is written and read. ``refused_key`` is used for writes that are rejected or have an unknown outcome. The
-    ``network`` attribute describes the current state of the network and labels each recorded row.
+    ``network`` attribute describes the current state of the network and labels each recorded row. Every method
+    raises ``LabFailed`` if the result is not the expected one.
 
     The clients run outside the nodes' namespaces, so network partitions do not affect them. Each client connects to a
     single node, so a reply reflects only that node's side of the network partition. The TCP and UDP probes run inside
@@ -33,37 +32,23 @@ class Observer:
         self._cluster = cluster
         self.key = key
         self._refused_key = refused_key
-        self._open = ExitStack()
-        self._clients: dict[str, Client] = {}
+        self._clients = {name: cluster.client(name) for name in cluster.network.names}
         self.network = ""
         self.report = report
 
-    def __enter__(self) -> Self:
-        for name in self._cluster.network.names:
-            self._clients[name] = self._open.enter_context(self._cluster.client(name))
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._open.close()
+    def close(self) -> None:
+        """Close the clients."""
+        for client in self._clients.values():
+            client.close()
 
     def put(self, through: str, value: bytes, expected: str, *, ctx: bytes | None, w: int | None = None) -> PutReply:
-        """Write ``value`` through the node ``through`` with the causal context ``ctx``, and check the outcome.
-
-        Raises:
-            LabFailed: The outcome differs from ``expected``.
-        """
+        """Write ``value`` through the node ``through`` with the causal context ``ctx``, and check the outcome."""
         quorum_option = "" if w is None else f" --w {w}"
         action = partial(self._clients[through].put, self.key, value, ctx=ctx, w=w)
         return cast("PutReply", self._run_request(f"put {value.decode()}{quorum_option}", through, action, expected))
 
     def get(self, through: str, values: Sequence[bytes], expected: str, *, r: int | None = None) -> GetReply:
-        """Read the key, and check the outcome and the values.
-
-        Raises:
-            LabFailed: The outcome differs from ``expected``, or the values differ from ``values``.
-        """
+        """Read the key, and check the outcome and the values."""
         quorum_option = "" if r is None else f" --r {r}"
         action = partial(self._clients[through].get, self.key, r=r)
         reply = cast("GetReply", self._run_request(f"get{quorum_option}", through, action, expected))
@@ -75,20 +60,12 @@ class Observer:
         return reply
 
     def check_write_fails(self, through: str, w: int, *expected: str, deadline_ms: int | None = None) -> None:
-        """Write through a node that cannot reach ``w`` replicas, and check that the write fails.
-
-        Raises:
-            LabFailed: The write did not fail with one of the ``expected`` error codes.
-        """
+        """Write through a node that cannot reach ``w`` replicas, and check that the write fails."""
         action = partial(self._clients[through].put, self._refused_key, b"X", w=w, deadline_ms=deadline_ms)
         self._run_request(f"put X --w {w}", through, action, *expected)
 
     def check_tcp(self, source: str, target: str, expected: bool) -> None:
-        """Check whether a TCP connection can be opened from the namespace of ``source`` to the node ``target``.
-
-        Raises:
-            LabFailed: The result differs from ``expected``.
-        """
+        """Check whether a TCP connection can be opened from the namespace of ``source`` to the node ``target``."""
         host = address_of(self._cluster.network.names.index(target))
         action = partial(probe.connects, self._cluster.network, source, host, self._cluster.node(target).port())
         self._run_probe(
@@ -96,11 +73,7 @@ class Observer:
         )
 
     def check_udp(self, source: str, target: str, expected: bool) -> None:
-        """Check whether a UDP datagram from the namespace of ``source`` reaches the namespace of ``target``.
-
-        Raises:
-            LabFailed: The result differs from ``expected``.
-        """
+        """Check whether a UDP datagram from the namespace of ``source`` reaches the namespace of ``target``."""
         host = address_of(self._cluster.network.names.index(target))
         action = partial(probe.arrives, self._cluster.network, source, target, host)
         self._run_probe(f"UDP {source} → {target}", action, expected, "arrives", "is lost")
@@ -108,22 +81,14 @@ class Observer:
     def wait_for_links(
         self, state: str, directions: Sequence[LinkDirection], limit_seconds: float
     ) -> dict[LinkDirection, float]:
-        """Wait until each link in ``directions`` has been observed in ``state``, and return the seconds that each took.
-
-        Raises:
-            LabFailed: A link did not reach the state within ``limit_seconds``.
-        """
+        """Wait until each link in ``directions`` has been seen in ``state``. Return the seconds that each took."""
         seen = self._cluster.wait_for(state, directions, limit_seconds)
         late = [f"{name} should see {other} {state}" for name, other in directions if (name, other) not in seen]
         check(not late, f"{', '.join(late)} within {limit_seconds:.0f} s")
         return seen
 
     def check_link_not_down(self, name: str, other: str) -> None:
-        """Check that the node ``name`` does not report its link to ``other`` as down.
-
-        Raises:
-            LabFailed: The link is down.
-        """
+        """Check that the node ``name`` does not report its link to ``other`` as down."""
         check(self._cluster.state((name, other)) != "down", f"the link from {name} to {other} should not be down")
 
     def _run_request(self, tried: str, through: str, action: Callable[[], Outcome], *expected: str) -> Outcome:

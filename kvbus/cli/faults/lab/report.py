@@ -18,11 +18,7 @@ class LabFailed(KvbusError):
 
 
 def check(condition: bool, claim: str) -> None:
-    """Check one expectation of the scenario.
-
-    Raises:
-        LabFailed: ``condition`` is false.
-    """
+    """Raise ``LabFailed`` unless an expectation of the scenario holds."""
     if not condition:
         raise LabFailed(f"check failed: {claim}")
 

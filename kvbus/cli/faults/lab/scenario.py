@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from itertools import count
 from time import monotonic
 
@@ -27,17 +28,13 @@ def run_scenario(cluster: LabCluster, report: Report, announce: Callable[[str], 
         LabFailed: A check failed.
     """
     isolated = cluster.network.names[0]
-    with Observer(
-        cluster, report, _key_on(cluster, isolated, "cart"), _key_on(cluster, isolated, "demand")
-    ) as observer:
+    key, refused_key = _key_on(cluster, isolated, "cart"), _key_on(cluster, isolated, "demand")
+    with closing(Observer(cluster, report, key, refused_key)) as observer:
         _Scenario(cluster, observer, announce).run()
 
 
 class _Scenario:
-    """The steps of the scenario.
-
-    ``lone`` is the isolated node, and ``far`` and ``third`` are the key's other owners.
-    """
+    """The steps of the scenario. ``_second`` and ``_third`` own the key together with the node ``_isolated``."""
 
     def __init__(self, cluster: LabCluster, observer: Observer, announce: Callable[[str], None]) -> None:
         self._network = cluster.network

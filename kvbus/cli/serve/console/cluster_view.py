@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 
-from kvbus.cli.connection import Progress, moving_replicas
+from kvbus.cli.connection import moving_replicas
 from kvbus.cli.status.command import status_report
 from kvbus.cli.status.findings import (
     clock_warnings,
@@ -19,7 +19,7 @@ from kvbus.cli.status.guarantees import guarantees
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.monitor import Monitor
 from kvbus.cli.status.rates import StatsWindow, keyspace_rates, stored_kib
-from kvbus.cli.status.survey import Survey, lost_links
+from kvbus.cli.status.survey import Progress, Survey, lost_links
 from kvbus.client.replies import Fields
 from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 

@@ -11,8 +11,11 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.output import Output, print_stderr, report_errors, say
+from kvbus.cli.serve.console.server import serve_console
 from kvbus.cli.status.monitor import Monitor
 from kvbus.errors import ConfigError
+from kvbus.gateway import listeners
+from kvbus.gateway.server import run_until_signal
 from kvbus.gateway.settings import Address
 
 _POLL_DEADLINE_MS = 2000
@@ -32,10 +35,6 @@ def ui(
 
     The printed URL contains a token. Anyone who has it can act with your credentials until you press Ctrl-C.
     """
-    from kvbus.cli.serve.console.server import serve_console
-    from kvbus.gateway import listeners
-    from kvbus.gateway.server import run_until_signal
-
     token = secrets.token_urlsafe(_TOKEN_BYTES)
 
     async def serve(stop: Event) -> None:

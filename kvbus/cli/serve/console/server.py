@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from importlib.resources import files
@@ -85,7 +85,7 @@ class _Console:
             Operation("heal", "POST", "/console/heal", self._heal, "Remove all injected faults"),
         ]
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         for user in (self._routed, *self._direct.values()):
             await user.close()
 
@@ -131,10 +131,7 @@ def _pages() -> Mapping[str, Callable[[], Response]]:
 @asynccontextmanager
 async def serve_console(monitor: Monitor, listener: socket.socket, token: str) -> AsyncGenerator[None]:
     """Serve the console on a listening socket during the block."""
-    console = _Console(monitor, token)
-    try:
+    async with aclosing(_Console(monitor, token)) as console:
         app = App(console.operations(), _pages(), console.identify, hosts=None, metrics=Metrics())
         async with serving(app, listener, tls=None):
             yield
-    finally:
-        await console.close()

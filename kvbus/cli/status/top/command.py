@@ -7,15 +7,18 @@ import os
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.text import Text
 
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
-from kvbus.cli.connection import Progress, connected
+from kvbus.cli.connection import connected
 from kvbus.cli.output import Output, console, report_errors
 from kvbus.cli.status.monitor import POLL_SECONDS, Monitor
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
+from kvbus.cli.status.survey import Progress
+from kvbus.cli.status.top.load import load_sections
+from kvbus.cli.status.top.screen import frame
 
 _DEADLINE_MS = 1000
 _MARGIN_SECONDS = 0.3
@@ -32,12 +35,6 @@ def top(cluster: ClusterOptions = FROM_ENVIRONMENT) -> None:
 
 async def _show(monitor: Monitor) -> None:
     """Redraw until the user presses q. Draw only once if there is no terminal."""
-    from rich.console import Group
-    from rich.live import Live
-    from rich.text import Text
-
-    from kvbus.cli.status.top.load import load_sections
-
     screen = console()
     async with monitor:
         if not screen.is_terminal:
@@ -56,8 +53,6 @@ async def _show(monitor: Monitor) -> None:
 
 
 def _render(monitor: Monitor) -> RenderableType:
-    from kvbus.cli.status.top.screen import frame
-
     survey = monitor.survey()
     views = {name: report.members for name, report in survey.reports.items()}
     return frame(monitor.cluster, survey.members, monitor.windows, views, Progress.of(survey.topology))

@@ -9,10 +9,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from kvbus.cli.connection import NO_REBALANCING, NodeView, Progress
+from kvbus.cli.connection import NodeView
 from kvbus.cli.status.findings import IS_READ_ONLY, STYLES, link_findings, member_state, names
 from kvbus.cli.status.rates import WINDOW_SECONDS, StatsWindow
-from kvbus.cli.status.survey import REPAIRED_KEYS, NodeReport, hint_holders
+from kvbus.cli.status.survey import NO_REBALANCING, REPAIRED_KEYS, NodeReport, Progress, hint_holders
 from kvbus.cli.status.top.load import refusal_note
 from kvbus.store.disk_reserve import disk_usage
 
@@ -59,10 +59,10 @@ def frame(
 def _cells(window: StatsWindow, is_witness: bool) -> list[str]:
     report = NodeReport(stats=window.stats)
     return [
-        _number(window.answers_per_second),
+        _number(window.per_second("answered_total")),
         _milliseconds(window.latency_ms(0.5)),
         _milliseconds(window.latency_ms(0.99)),
-        _share(window.busy_ms_per_second),
+        _share(window.per_second("loop_busy_ms_total")),
         "witness" if is_witness else _number(report.record_count),
         _number(report.pending_hints()),
         _number(window.per_second(REPAIRED_KEYS)),
