@@ -133,46 +133,15 @@ __all__ = [
     "lock_value",
 ]
 
-_CLIENT = frozenset(
-    {
-        "AsyncClient",
-        "Client",
-        "ChangeBatch",
-        "AsyncCollection",
-        "Collection",
-        "InvalidValue",
-        "AsyncMirror",
-        "Entry",
-        "Item",
-        "ItemChange",
-        "Key",
-        "Mirror",
-        "Page",
-        "GetReply",
-        "AsyncLock",
-        "Lock",
-        "LockLost",
-        "LockTimeout",
-        "lock_value",
-        "PutReply",
-        "Siblings",
-        "AsyncTransaction",
-        "Transaction",
-        "TxnConflict",
-        "TxnReply",
-        "TypedValue",
-        "Unreachable",
-        "UpdateReply",
-    }
-)
+_HOMES = ("kvbus.errors", "kvbus.client", "kvbus.local.store")
 
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use."""
     if name not in __all__:
         raise AttributeError(f"module 'kvbus' has no attribute {name!r}")
-    home = "kvbus.client" if name in _CLIENT else "kvbus.local.store" if name == "LocalStore" else "kvbus.errors"
-    value: object = getattr(import_module(home), name)
+    home = next(module for module in map(import_module, _HOMES) if name in dir(module))
+    value: object = getattr(home, name)
     globals()[name] = value
     return value
 

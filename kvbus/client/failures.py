@@ -1,10 +1,10 @@
-"""Errors that originate in the client and are not part of the protocol."""
+"""Errors that originate in the client and are not part of the protocol, and the cause of a node's refusal."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvbus.errors import ClientError, KvbusError, Overloaded
+from kvbus.errors import BadRequest, ClientError, KvbusError, Overloaded, Unsupported
 
 
 class Siblings(KvbusError):
@@ -56,3 +56,9 @@ class LockTimeout(KvbusError):
 
 class LockLost(KvbusError):
     """A lock expired or could not be renewed in time, so another client may hold it."""
+
+
+def rejected_field(error: ClientError) -> str | None:
+    """Return the request field that the node does not know or cannot serve, or None if there is another cause."""
+    field = error.details.get("field") if isinstance(error, BadRequest | Unsupported) else None
+    return field if isinstance(field, str) else None

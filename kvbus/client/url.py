@@ -110,7 +110,9 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
         ConfigError: No address is given, or an address is not ``tcp://host:port``, ``host:port`` or ``ipc://path``.
     """
     parts = addresses.split(",") if isinstance(addresses, str) else addresses
-    return tuple(dict.fromkeys(_address(part.strip()) for part in parts)) or _raise_no_address()
+    if not (parsed := tuple(dict.fromkeys(_address(part.strip()) for part in parts))):
+        raise ConfigError("no node address is given; give at least one, such as tcp://127.0.0.1:7400")
+    return parsed
 
 
 def has_host_name(address: str) -> bool:
@@ -123,10 +125,6 @@ def has_host_name(address: str) -> bool:
     except OSError:
         return True
     return False
-
-
-def _raise_no_address() -> tuple[str, ...]:
-    raise ConfigError("no node address is given; give at least one, such as tcp://127.0.0.1:7400")
 
 
 def _address(text: str) -> str:

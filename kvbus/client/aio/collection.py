@@ -10,6 +10,7 @@ from kvbus.client.api.feed import ChangeBatch
 from kvbus.client.api.options import ReadOptions, TouchOptions, TransactOptions, WriteOptions
 from kvbus.client.api.scan import AsyncEntries
 from kvbus.client.api.transactions import AsyncTransaction
+from kvbus.client.api.watch import Change
 from kvbus.client.collection.keys import Key, Part
 from kvbus.client.collection.listing import Listing, Steps
 from kvbus.client.collection.mirror import BEAT_SECONDS
@@ -33,7 +34,6 @@ from kvbus.errors import Unsupported
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.watch import AsyncChanges
-    from kvbus.client.api.watch import Change
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -256,50 +256,40 @@ class AsyncCollectionInTransaction(TransactionWrites[T]):
         return self._view.decode(key, () if stored is None else [stored])
 
 
-class AsyncItemChanges(AsyncIterator[ItemChange[T]]):
-    """The changes of a collection's watch. ``async with`` waits until the watch has started."""
+class _Decoded(Generic[R, T]):
+    """A watch or a feed, and the decoder of its changes."""
 
-    def __init__(self, changes: AsyncChanges, decode: ChangeDecoder[T]) -> None:
-        self._changes, self._decode = changes, decode
-
-    async def __anext__(self) -> ItemChange[T]:
-        while True:
-            if (change := self._decode(await anext(self._changes))) is not None:
-                return change
+    def __init__(self, source: AsyncChanges[R], decode: ChangeDecoder[T]) -> None:
+        self._source, self._decode = source, decode
 
     async def aclose(self) -> None:
-        """Stop the watch."""
-        await self._changes.aclose()
+        """Stop the watch or the feed."""
+        await self._source.aclose()
 
     async def __aenter__(self) -> Self:
-        await self._changes.__aenter__()
+        await self._source.__aenter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
 
-class AsyncItemBatches(AsyncIterator[ChangeBatch[ItemChange[T]]]):
+class AsyncItemChanges(_Decoded[Change, T], AsyncIterator[ItemChange[T]]):
+    """The changes of a collection's watch. ``async with`` waits until the watch has started."""
+
+    async def __anext__(self) -> ItemChange[T]:
+        while True:
+            if (change := self._decode(await anext(self._source))) is not None:
+                return change
+
+
+class AsyncItemBatches(_Decoded[ChangeBatch[Change], T], AsyncIterator[ChangeBatch[ItemChange[T]]]):
     """The batches of a collection's feed. An invalid value stops the feed, so that its batch cannot be skipped."""
 
-    def __init__(self, batches: AsyncChanges[ChangeBatch[Change]], decode: ChangeDecoder[T]) -> None:
-        self._batches, self._decode = batches, decode
-
     async def __anext__(self) -> ChangeBatch[ItemChange[T]]:
-        batch = await anext(self._batches)
+        batch = await anext(self._source)
         try:
             return self._decode.batch(batch)
         except BaseException:
             await self.aclose()
             raise
-
-    async def aclose(self) -> None:
-        """Stop the feed."""
-        await self._batches.aclose()
-
-    async def __aenter__(self) -> Self:
-        await self._batches.__aenter__()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()

@@ -54,18 +54,9 @@ class AsyncLock(LockState):
         self._acquisition: asyncio.Future[list[Exception]]
 
     async def acquire(self) -> bool:
-        """Wait for the lock and start renewing it. An ``async with`` statement calls this method.
+        """Wait for the lock and start renewing it, as ``async with`` does. See :meth:`Lock.acquire`.
 
         If the call is cancelled, it leaves the key that it may have written to another waiter, or removes it.
-
-        Returns:
-            True, as the locks of ``asyncio`` do. A call that does not get the lock raises.
-
-        Raises:
-            LockTimeout: The lock was not acquired within ``timeout_ms``.
-            Unsupported: The keyspace is not a CP keyspace.
-            WrongType: The key holds a set or a map.
-            ClientError: The cluster rejected the request for a reason that a retry cannot fix.
         """
         self._acquisition = asyncio.ensure_future(self._try_acquire(self._perform, self._new_lease(_Wakeup())))
         try:
@@ -91,14 +82,7 @@ class AsyncLock(LockState):
         return True
 
     async def release(self) -> None:
-        """Stop renewing the lock and release it. In a forked child, the call leaves the parent's lock alone.
-
-        Cancelling the call does not stop the release.
-
-        Raises:
-            LockLost: The lock was lost before this call.
-            RuntimeError: The lock is not acquired.
-        """
+        """Stop renewing the lock and release it, even if the call is cancelled. See :meth:`Lock.release`."""
         renewer, self._renewer, lease = self._renewer, None, self._lease
         if renewer is None:
             raise RuntimeError("the lock is not acquired")

@@ -39,18 +39,8 @@ def raise_batch_error(operations: Sequence[Operation], raise_on_error: bool | No
 
 
 def is_unreachable(chunk: Sequence[Operation]) -> bool:
-    """Return whether all operations of a completed chunk timed out or found no node."""
-    return all(isinstance(operation.outcome, Unreachable | RequestTimeout | ClientOverloaded) for operation in chunk)
+    """Return whether all operations of a completed chunk timed out or found no node.
 
-
-def abort_if_unreachable(operations: Sequence[Operation], begin: int, end: int) -> bool:
-    """Fail ``operations[end:]`` if every operation in ``operations[begin:end]`` timed out or reached no node.
-
-    Return True if the batch was aborted. A long batch is sent in chunks, and each chunk has the full timeout. Without
-    this check, the caller would wait for one timeout per chunk when no node responds.
+    The rest of its batch then fails with ``NOT_SENT``, because the caller would wait for one timeout per chunk.
     """
-    if not is_unreachable(operations[begin:end]):
-        return False
-    for operation in operations[end:]:
-        operation.outcome = Unreachable(NOT_SENT)
-    return True
+    return all(isinstance(operation.outcome, Unreachable | RequestTimeout | ClientOverloaded) for operation in chunk)

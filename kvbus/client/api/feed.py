@@ -26,10 +26,10 @@ from kvbus.client.api.watch import (
     group_size,
     needed_partitions,
 )
+from kvbus.client.failures import rejected_field
 from kvbus.client.replies import Fields
 from kvbus.core.history import history_lost
 from kvbus.errors import BadRequest, ClientError, StaleEpoch, Unsupported
-from kvbus.rejections import rejected_field
 
 C = TypeVar("C")
 _VERSION = 1

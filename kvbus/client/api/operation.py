@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvbus.client.api.options import RequestParams
 from kvbus.client.replies import Outcome
 from kvbus.wire.typed_fields import WireValue
@@ -56,3 +58,16 @@ class Operation:
     def settle(self, outcome: Outcome) -> None:
         """Complete the operation with ``outcome``. This method is called exactly once."""
         self.outcome = outcome
+
+
+class OwnRequest(Operation):
+    """A request without a key that the client sends for itself at the time ``now``. It stores no outcome."""
+
+    __slots__ = ("_on_outcome",)
+
+    def __init__(self, kind: str, params: RequestParams, now: float, on_outcome: Callable[[Outcome], object]) -> None:
+        super().__init__(kind, params, None)
+        self.deadline, self._on_outcome = now + params.deadline_ms / 1000, on_outcome
+
+    def settle(self, outcome: Outcome) -> None:
+        self._on_outcome(outcome)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from inspect import isasyncgen, iscoroutine, isgenerator
 from typing import Any, cast
@@ -106,8 +106,8 @@ class Attempt:
 
 
 class _Writer:
-    def __init__(self, attempt: Attempt) -> None:
-        self._attempt = attempt
+    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[Any]], Any]) -> None:
+        self._attempt, self._perform = attempt, perform
 
     @property
     def keyspace(self) -> str:
@@ -139,10 +139,6 @@ class _Writer:
 class Transaction(_Writer):
     """The object that :meth:`Client.transact` passes to its function."""
 
-    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[Any]], Any]) -> None:
-        super().__init__(attempt)
-        self._perform = perform
-
     def get(self, key: Text) -> bytes | None:
         """Read a key. The transaction commits only if the key has not changed since.
 
@@ -168,10 +164,6 @@ class Transaction(_Writer):
 
 class AsyncTransaction(_Writer):
     """The object that :meth:`AsyncClient.transact` passes to its function. Only its reads must be awaited."""
-
-    def __init__(self, attempt: Attempt, perform: Callable[[Procedure[Any]], Awaitable[Any]]) -> None:
-        super().__init__(attempt)
-        self._perform = perform
 
     async def get(self, key: Text) -> bytes | None:
         """See :meth:`Transaction.get`."""

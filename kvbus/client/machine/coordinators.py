@@ -16,20 +16,17 @@ class Coordinators:
     """One client's coordinator for each replica set.
 
     Args:
-        table: The routing table.
         local: The local nodes, which are preferred. An empty set means no preference.
         offset: Any number. It seeds the choices, which spreads clients over all nodes.
 
     Attributes:
         of_group: The coordinator of each replica set. A set is missing if none of its replicas has an address.
-        addresses: The distinct coordinators.
         merged: For each replica set, the number of the first set that has the same coordinator.
     """
 
     def __init__(self, table: RoutingTable, local: frozenset[str], offset: int) -> None:
-        self.table, self.local = table, local
+        self.table = table
         self.of_group: dict[int, str] = {}
-        self.addresses: list[str] = []
         self.merged = list(range(len(table.groups)))
         uncovered = {
             number: [address for address in group if address in local] or group
@@ -43,13 +40,12 @@ class Coordinators:
                 # Few sets overlap, so a greedy choice would save few requests, and all clients would make the same one.
                 (number,) = rng.choices(list(uncovered), [table.sizes[number] for number in uncovered])
                 address = rng.choice(uncovered[number])
-            elif self.addresses:
+            elif self.of_group:
                 address = rng.choice(_with_most_partitions(uncovered, table))
             else:
                 nodes = sorted({address for group in uncovered.values() for address in group})
                 address = nodes[offset % len(nodes)]
             covered = [number for number, group in uncovered.items() if address in group]
-            self.addresses.append(address)
             for number in covered:
                 self.of_group[number], self.merged[number] = address, covered[0]
                 del uncovered[number]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from kvbus.client.api.operation import Operation
+from kvbus.client.api.operation import Operation, OwnRequest
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields, MalformedReply, Outcome
@@ -12,22 +12,10 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.topology.lineage import TopologyVersion, supersedes
 from kvbus.errors import Unauthorized, UnknownOp
 
-_DEADLINE_MS = 2000
+_PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)
 _PAUSE_SECONDS = 1.0
 _REFRESH_SECONDS = 30.0
 """The topology is also refreshed periodically, because members can join and leave without causing any error."""
-
-
-class _TopologyRequest(Operation):
-    __slots__ = ("discovery",)
-
-    def __init__(self, discovery: TopologyDiscovery) -> None:
-        super().__init__("topology", RequestParams(DEFAULT_KEYSPACE, _DEADLINE_MS, NO_OPTIONS), None)
-        self.discovery = discovery
-
-    def settle(self, outcome: Outcome) -> None:
-        """Pass the outcome to the discovery object instead of storing it."""
-        self.discovery.on_outcome(outcome)
 
 
 class TopologyDiscovery:
@@ -62,11 +50,9 @@ class TopologyDiscovery:
             return []
         self._is_in_flight, self._needs_refresh, self._not_before = True, False, now + _PAUSE_SECONDS
         self.due_at = self._not_before + _REFRESH_SECONDS
-        request = _TopologyRequest(self)
-        request.deadline = now + _DEADLINE_MS * 0.001
-        return [request]
+        return [OwnRequest("topology", _PARAMS, now, self._on_outcome)]
 
-    def on_outcome(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: Outcome) -> None:
         """Update the routing table from a reply, or schedule a retry after a transient error."""
         self._is_in_flight = False
         if isinstance(outcome, Mapping):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
+from functools import partial
 from typing import cast
 
-from kvbus.client.api.operation import Operation
+from kvbus.client.api.operation import Operation, OwnRequest
 from kvbus.client.api.options import RequestParams
 from kvbus.client.api.requests import PROTOCOL_VERSION
 from kvbus.client.machine.batching import DEFAULT_DEADLINE_MS
@@ -18,18 +19,6 @@ from kvbus.core.quorum import as_count
 _REFRESH_SECONDS, _RECENT_SECONDS = 60.0, 1.0
 """A keyspace can be changed or added while a connection lasts. The second interval applies in case of doubt."""
 _HELLO = RequestParams(DEFAULT_KEYSPACE, DEFAULT_DEADLINE_MS, (("v", PROTOCOL_VERSION),))
-
-
-class _Hello(Operation):
-    __slots__ = ("_modes", "_sent_at")
-
-    def __init__(self, modes: KeyspaceModes, now: float) -> None:
-        super().__init__("hello", _HELLO, None)
-        self._modes, self._sent_at, self.deadline = modes, now, now + DEFAULT_DEADLINE_MS / 1000
-
-    def settle(self, outcome: Outcome) -> None:
-        if isinstance(outcome, Mapping):
-            self._modes.learn(outcome, self._sent_at)
 
 
 class KeyspaceModes:
@@ -74,7 +63,11 @@ class KeyspaceModes:
         ):
             return []
         self._asked_at = now
-        return [_Hello(self, now)]
+        return [OwnRequest("hello", _HELLO, now, partial(self._on_hello, now))]
+
+    def _on_hello(self, sent_at: float, outcome: Outcome) -> None:
+        if isinstance(outcome, Mapping):
+            self.learn(outcome, sent_at)
 
     def record_ap(self, keyspace: str) -> None:
         """Record that the reply to an operation has shown a keyspace to be AP."""

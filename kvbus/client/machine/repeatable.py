@@ -20,13 +20,13 @@ from kvbus.client.api import failover, requests
 from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, ID_BYTES, Schedule, is_unknown
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.failures import rejected_field
 from kvbus.client.machine.hedging import Request
 from kvbus.client.machine.watches import WatchRequest
 from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, as_deletion, plain_outcome
 from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
-from kvbus.rejections import rejected_field
 
 Steps = failover.Steps[Request, Outcome]
 Fields = dict[str, Any]

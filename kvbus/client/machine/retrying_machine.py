@@ -16,6 +16,7 @@ from typing import Any
 from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, TEMPORARY
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.procedures import Pause
+from kvbus.client.failures import rejected_field
 from kvbus.client.machine.batching import FRAME_KEYS, Frame
 from kvbus.client.machine.hedging import Attempt, Hedge
 from kvbus.client.machine.repeatable import RepeatedCall, Steps, can_repeat, write_reply
@@ -26,7 +27,6 @@ from kvbus.client.machine.timeouts import closed_in_flight, is_past_halfway
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply
 from kvbus.client.settings import ClientSettings
 from kvbus.errors import ClientError, Overloaded, RequestTimeout
-from kvbus.rejections import rejected_field
 
 _HELLO_SECONDS = 0.1
 """How long a refused operation waits for the hello that shows the mode of its keyspace."""

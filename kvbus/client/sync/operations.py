@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
-from kvbus.client.api.batch_errors import CHUNK, abort_if_unreachable
+from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, is_unreachable
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.lock_waiters import WaitQueues
 from kvbus.client.api.modify import Check, Merge
@@ -34,6 +34,7 @@ from kvbus.client.api.transactions import Transaction, TransactLoop, reject_lazy
 from kvbus.client.api.turn import Turn
 from kvbus.client.collection.view import View
 from kvbus.client.default_options import DefaultOptions
+from kvbus.client.failures import Unreachable
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.pipeline import Pipeline
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, TxnReply, UpdateReply
@@ -46,11 +47,7 @@ T = TypeVar("T")
 
 
 class BlockingOperations(DefaultOptions, ABC):
-    """The base class of blocking clients.
-
-    An operation that fails raises a :class:`kvbus.errors.ClientError`. If the error's ``definite`` is true, nothing was
-    applied.
-    """
+    """The base class of blocking clients. :class:`Client` documents their errors."""
 
     _simulation: BlockingSimulation | None = None
 
@@ -940,7 +937,9 @@ class BlockingOperations(DefaultOptions, ABC):
     def _many(self, operations: Sequence[Operation]) -> list[Outcome]:
         OwnWrites.record(self._caller, operations)
         for start in range(0, len(operations), CHUNK):
-            self._run(operations[start : start + CHUNK])
-            if abort_if_unreachable(operations, start, start + CHUNK):
+            self._run(chunk := operations[start : start + CHUNK])
+            if is_unreachable(chunk):
+                for operation in operations[start + CHUNK :]:
+                    operation.outcome = Unreachable(NOT_SENT)
                 break
         return [cast("Outcome", operation.outcome) for operation in operations]

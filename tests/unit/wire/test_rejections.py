@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvbus.client.failures import rejected_field
 from kvbus.errors import BadRequest
-from kvbus.rejections import rejected_field
 from kvbus.wire.request_options import check_names
 
 
