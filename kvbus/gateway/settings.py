@@ -118,16 +118,11 @@ def parse_databases(given: Sequence[str]) -> dict[int, str]:
     databases: dict[int, str] = {}
     for text in given:
         digits, _, keyspace = (part.strip() for part in text.partition("="))
-        number = _database_number(digits)
-        if number is None or not keyspace or not keyspace.isprintable():
+        number = int(digits) if re.fullmatch("[0-9]{1,4}", digits) else None
+        if number is None or number > _HIGHEST_DATABASE or not keyspace or not keyspace.isprintable():
             raise ConfigError(
                 f"--db {text!r} must be a number from 0 to {_HIGHEST_DATABASE} and a keyspace, such as --db 0=sessions"
             )
         if databases.setdefault(number, keyspace) != keyspace:
             raise ConfigError(f"--db gives database {number} two keyspaces; use another number for {keyspace}")
     return {0: DEFAULT_KEYSPACE, **databases}
-
-
-def _database_number(text: str) -> int | None:
-    is_number = text.isascii() and text.isdigit() and len(text) <= len(str(_HIGHEST_DATABASE))
-    return int(text) if is_number and int(text) <= _HIGHEST_DATABASE else None

@@ -39,10 +39,7 @@ def add_node_and_wait(cluster_folder: ClusterFolder, name: str | None) -> LocalN
     Raises:
         ConfigError: No node of the cluster is running, the name is in use, or the cluster rejects the node.
     """
-    cluster_folder.nodes()  # Check that the cluster exists first, because locking creates the directory.
-    with cluster_folder.locked():
-        nodes = cluster_folder.nodes()
-        started = _launch_new_node(cluster_folder, nodes, name)
+    started = add_node_nowait(cluster_folder, name)
     try:
         wait_until_ready([started], [])
     except BaseException:
@@ -53,11 +50,11 @@ def add_node_and_wait(cluster_folder: ClusterFolder, name: str | None) -> LocalN
     return cluster_folder.node(started.node.name)
 
 
-def add_node_nowait(cluster_folder: ClusterFolder, name: str) -> None:
+def add_node_nowait(cluster_folder: ClusterFolder, name: str | None) -> StartedNode:
     """Start a new node that joins the cluster, without waiting. The errors are as for :func:`add_node_and_wait`."""
-    cluster_folder.nodes()
+    cluster_folder.nodes()  # Check that the cluster exists first, because locking creates the directory.
     with cluster_folder.locked():
-        _launch_new_node(cluster_folder, cluster_folder.nodes(), name)
+        return _launch_new_node(cluster_folder, cluster_folder.nodes(), name)
 
 
 def next_name(cluster_folder: ClusterFolder, used_names: Collection[str] = ()) -> str:

@@ -99,14 +99,6 @@ def spawn(config: Path, log: Path, within: Sequence[str] = ()) -> subprocess.Pop
         )
 
 
-def is_node(pid: int | None, config: str) -> bool:
-    """Return whether process ``pid`` is alive and is the node that uses the file ``config``.
-
-    PIDs are reused after a node exits, so the process's command line must contain that exact path.
-    """
-    return pid is not None and _has_argument(pid, config)
-
-
 def is_stopped(pid: int) -> bool:
     """Return whether a process is suspended until it receives SIGCONT."""
     stat = _stat(pid)
@@ -147,16 +139,20 @@ def _stat(pid: int) -> list[str]:
         return []
 
 
-def _has_argument(pid: int, argument: str) -> bool:
-    """Return whether a process has an argument. A process that has exited has none, even if it is still a zombie.
+def is_node(pid: int | None, config: str) -> bool:
+    """Return whether process ``pid`` is alive and is the node that uses the file ``config``.
 
-    Linux also shows an empty command line briefly during execve(2), so this function retries in that case.
+    PIDs are reused after a node exits, so the process's command line must contain that exact path. A process that has
+    exited has none, even if it is still a zombie. Linux also shows an empty command line briefly during execve(2), so
+    this function retries in that case.
     """
+    if pid is None:
+        return False
     file, deadline = Path(f"/proc/{pid}/cmdline"), monotonic() + _EXEC_SECONDS
     try:
         while not (line := file.read_bytes()) and _runs_program(pid) and monotonic() < deadline:
             sleep(0.001)
-        return argument in line.decode(errors="surrogateescape").split("\0")
+        return config in line.decode(errors="surrogateescape").split("\0")
     except FileNotFoundError:
         if Path("/proc/self/cmdline").exists():
             return False
@@ -164,16 +160,14 @@ def _has_argument(pid: int, argument: str) -> bool:
         return False
     # ps joins the arguments with spaces, which they may also contain. It escapes the characters that its locale lacks.
     shown = subprocess.run(["ps", "-ww", "-o", "command=", "-p", str(pid)], capture_output=True, check=False).stdout
-    pattern = b".+".join(map(re.escape, re.split(b"[^ -~]+", os.fsencode(argument))))
+    pattern = b".+".join(map(re.escape, re.split(b"[^ -~]+", os.fsencode(config))))
     return re.search(b"(^| )%b( |$)" % pattern, shown) is not None
 
 
 def send_signal(pid: int, number: signal.Signals) -> None:
     """Send a signal, and ignore a process that has already exited."""
-    try:
+    with suppress(ProcessLookupError):
         os.kill(pid, number)
-    except ProcessLookupError:
-        return
 
 
 def last_line(log: Path, start: int) -> str:

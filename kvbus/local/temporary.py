@@ -7,7 +7,6 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 import tomli_w
@@ -27,7 +26,6 @@ from kvbus.local.watchdog import Watchdog
 from kvbus.security.key_files import FIRST_CLIENT
 
 _FAULT_DEADLINE_MS = 2000
-_NOTHING_MORE: Mapping[str, object] = {}
 
 
 class TemporaryCluster:
@@ -72,7 +70,7 @@ class TemporaryCluster:
         try:
             self._watchdog = Watchdog(self.folder)
             self._write_configs()
-            started = [self._launch(name) for name in self.nodes]
+            started = [self.launch(name) for name in self.nodes]
             wait_until_ready(started, [])
             self.apply_dc_delay()
         except BaseException:
@@ -80,9 +78,7 @@ class TemporaryCluster:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def client(self, name: str, *, keyspace: str = "default", deadline_ms: int = 5000) -> Client:
@@ -102,15 +98,20 @@ class TemporaryCluster:
             StartError: The node exited, or the wait timed out.
         """
         others = [node for node in self.nodes.values() if node.name != name and node.is_running()]
-        wait_until_ready([self._launch(name)], others)
+        wait_until_ready([self.launch(name)], others)
 
-    def launch(self, name: str) -> None:
-        """Start a stopped node without waiting for it.
-
-        Raises:
-            ConfigError: The node is already running.
-        """
-        self._launch(name)
+    def launch(self, name: str) -> StartedNode:
+        """Start a stopped node without waiting for it."""
+        if self.nodes[name].is_running():
+            raise ConfigError(f"{name} is already running; kill or stop it before you start it")
+        self._hung.discard(name)
+        earlier = self._started.get(name)
+        if earlier is not None:
+            earlier.process.wait()
+        started = self._started[name] = start(self.nodes[name])
+        self.nodes[name] = replace(started.node, pid=started.process.pid)
+        self.watch(started.process.pid, started.node.config)
+        return started
 
     def adopt(self, node: LocalNode) -> None:
         """Adopt a node that other code has started in this directory, so that it is stopped with the cluster."""
@@ -136,7 +137,7 @@ class TemporaryCluster:
         self._created_nodes += 1
         (member,) = write_joining_config(node, running, self.nodes.values()).members
         self.nodes[node.name] = node
-        wait_until_ready([self._launch(node.name)], running)
+        wait_until_ready([self.launch(node.name)], running)
         if self.dcs:
             self.dcs[node.name] = member.dc
             self.apply_dc_delay()
@@ -164,13 +165,14 @@ class TemporaryCluster:
         """Make one node enforce its part of a fault. A delay is added to the delay between data centres."""
         if rule.kind == PARTITION:
             if any(name in way for way in ways):
-                self._send_fault_operation([name], "partition", ways)
+                self._send_fault_operation(name, "partition", ways)
             return
         remote = cross_dc_links(self.dcs) if rule.kind == "delay" else []
         for way in (way for way in ways if way[0] == name):
             ms = min(rule.ms + (self._delay_ms // 2 if way in remote else 0), MAX_MS)
-            fields = {"kind": rule.kind, "chance": rule.chance, "ms": ms, "jitter_ms": rule.jitter_ms}
-            self._send_fault_operation([name], "fault", [way], fields)
+            self._send_fault_operation(
+                name, "fault", [way], kind=rule.kind, chance=rule.chance, ms=ms, jitter_ms=rule.jitter_ms
+            )
 
     def hang(self, name: str) -> None:
         """Block a node's event loop until :meth:`resume` is called, or for an hour.
@@ -194,14 +196,14 @@ class TemporaryCluster:
         Call this again after a node restarts, because a node keeps the delay only in memory.
         """
         ways = cross_dc_links(self.dcs) if self._delay_ms else []
-        delay = {"kind": "delay", "ms": self._delay_ms // 2}
         for name in names or self.nodes:
             if outgoing := [way for way in ways if way[0] == name]:
-                self._send_fault_operation([name], "fault", outgoing, delay)
+                self._send_fault_operation(name, "fault", outgoing, kind="delay", ms=self._delay_ms // 2)
 
     def heal(self, *names: str) -> None:
         """Clear the faults of ``names`` (by default all nodes). The delay between data centres remains."""
-        self._send_fault_operation(list(names or self.nodes), "heal", ())
+        for name in names or self.nodes:
+            self._send_fault_operation(name, "heal", ())
         self.apply_dc_delay(*names)
 
     def data_bytes(self) -> int:
@@ -235,28 +237,9 @@ class TemporaryCluster:
         if self._secure:
             self.key = str(self.folder / KEYS / f"{FIRST_CLIENT}.key")
 
-    def _send_fault_operation(
-        self,
-        names: Sequence[str],
-        operation: str,
-        ways: Sequence[LinkDirection],
-        more: Mapping[str, object] = _NOTHING_MORE,
-    ) -> None:
-        """Send a fault injection request to nodes. Skip stopped, paused and hung nodes, which cannot respond."""
-        for name in names:
-            node = self.nodes[name]
-            if node.is_running() and not node.is_paused() and name not in self._hung:
-                with self.client(name, deadline_ms=_FAULT_DEADLINE_MS) as client:
-                    client.admin(operation, {"ways": [list(way) for way in ways], **more} if ways else {})
-
-    def _launch(self, name: str) -> StartedNode:
-        if self.nodes[name].is_running():
-            raise ConfigError(f"{name} is already running; kill or stop it before you start it")
-        self._hung.discard(name)
-        earlier = self._started.get(name)
-        if earlier is not None:
-            earlier.process.wait()
-        started = self._started[name] = start(self.nodes[name])
-        self.nodes[name] = replace(started.node, pid=started.process.pid)
-        self.watch(started.process.pid, started.node.config)
-        return started
+    def _send_fault_operation(self, name: str, operation: str, ways: Sequence[LinkDirection], **fields: object) -> None:
+        """Send a fault injection request to a node, unless it is stopped, paused or hung, and so cannot respond."""
+        node = self.nodes[name]
+        if node.is_running() and not node.is_paused() and name not in self._hung:
+            with self.client(name, deadline_ms=_FAULT_DEADLINE_MS) as client:
+                client.admin(operation, {"ways": [list(way) for way in ways], **fields} if ways else {})
