@@ -69,7 +69,6 @@ class CorruptionError(KvbusError):
         self.offset = offset
 
     def __reduce__(self) -> tuple[type[CorruptionError], tuple[str, str, int]]:
-        """Support pickling, so that the error can be passed between processes."""
         return type(self), (self.message, self.path, self.offset)
 
 

@@ -41,5 +41,4 @@ class ClientSettings:
         return cls(**{each.name: arguments[each.name] for each in fields(cls)})
 
     def arguments(self) -> dict[str, Any]:
-        """Return the keyword arguments that open a client with these settings."""
         return dict(vars(self))

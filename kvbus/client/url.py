@@ -41,9 +41,6 @@ def parse_url(url: str) -> Endpoint:
 
     >>> parse_url("kvbus://db1:7400,db2/ledger")
     Endpoint(addresses=('tcp://db1:7400', 'tcp://db2:7400'), keyspace='ledger')
-
-    Raises:
-        ConfigError: The URL is malformed. The message shows the expected form.
     """
     if not url.startswith(_SCHEME):
         raise ConfigError(f"the URL does not start with {_SCHEME}; {_EXAMPLE}")
@@ -65,9 +62,6 @@ def split_options(url: str) -> tuple[str, dict[str, Any]]:
 
     >>> split_options("kvbus://db1/ledger?retry_writes=true&deadline_ms=10000")
     ('kvbus://db1/ledger', {'retry_writes': True, 'deadline_ms': 10000})
-
-    Raises:
-        ConfigError: An option is unknown, invalid or repeated.
     """
     location, separator, query = url.partition("&" if SIMULATION in url else "?")
     options: dict[str, Any] = {}
@@ -105,9 +99,6 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
 
     >>> parse_addresses("tcp://db1:7400,db2")
     ('tcp://db1:7400', 'tcp://db2:7400')
-
-    Raises:
-        ConfigError: No address is given, or an address is not ``tcp://host:port``, ``host:port`` or ``ipc://path``.
     """
     parts = addresses.split(",") if isinstance(addresses, str) else addresses
     if not (parsed := tuple(dict.fromkeys(_address(part.strip()) for part in parts))):

@@ -56,15 +56,12 @@ class Chord:
             self._values.set(self._header, nested_header, self._ttl_ms)
 
     def nested_header(self) -> bytes | None:
-        """Return the structure of the header if it contains groups."""
         return self._values.get_many([self._header])[0]
 
     def set_size(self, size: int) -> None:
-        """Record the number of tasks in the header."""
         self._values.set(self._size, b"%d" % size, self._ttl_ms)
 
     def add_task(self) -> None:
-        """Make the chord wait for one more task."""
         self._increment(self._added)
 
     def is_known(self) -> bool:

@@ -36,15 +36,7 @@ class Missing(Exception):
 
 
 def connect(location: str | Sequence[str], **options: Any) -> Client:
-    """Open a client.
-
-    Args:
-        location: A URL such as ``kvbus://db1:7400,db2:7400/sessions``, or a list of node addresses.
-        **options: Additional arguments for :class:`kvbus.Client`.
-
-    Returns:
-        The new client.
-    """
+    """Open a client from a URL such as ``kvbus://db1:7400,db2:7400/sessions``, or from a list of node addresses."""
     if isinstance(location, str) and location.startswith("kvbus://"):
         return Client.from_url(location, **options)
     # Django's Redis and memcached backends also accept semicolons between addresses.
@@ -60,15 +52,13 @@ backend would therefore reconnect for every request.
 
 
 class ExpiringValues:
-    """The values of one cache. Each call raises ``ConfigError`` if the keyspace keeps siblings.
+    """The values of one cache, under the prefix that ``prefix()`` returns. The backends document the methods.
 
-    A TTL of 0 expires a value immediately. A value that exceeds the size limit is not stored, and a warning is logged.
-    With ``raise_too_large``, such a value raises ``TooLarge`` instead, and its key keeps the previous value.
+    Each call raises ``ConfigError`` if ``check`` finds that the keyspace keeps siblings.
 
-    Args:
-        client: The client to use.
-        check: The check of that client's keyspace.
-        prefix: A function that returns the prefix of all keys in this cache.
+    A TTL of None means no expiry, and a TTL of 0 expires a value immediately. A value that exceeds the size limit is
+    not stored, and a warning is logged. With ``raise_too_large``, such a value raises ``TooLarge`` instead, and its key
+    keeps the previous value.
     """
 
     def __init__(self, client: Client, check: KeyspaceCheck, prefix: Callable[[], str]) -> None:
@@ -76,42 +66,16 @@ class ExpiringValues:
         self._prefix = prefix
 
     def get(self, key: str) -> bytes | None:
-        """Read a value.
-
-        Args:
-            key: The cache key.
-
-        Returns:
-            The value, or None if the key is not cached.
-        """
         return self._read(self._stored_key(key)).value
 
     def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
-        """Read several values.
-
-        Args:
-            keys: The cache keys.
-
-        Returns:
-            The value of each key, in order, with None for a key that is not cached.
-        """
         replies = self._checked_client().get_many(self._stored_keys(keys), raise_on_error=True)
         for reply in replies:
             self._check.after_reply(reply)
         return [reply.value for reply in replies]
 
     def set(self, key: str, value: bytes, ttl_ms: int | None, *, raise_too_large: bool) -> bool:
-        """Store a value, replacing any existing one.
-
-        Args:
-            key: The cache key.
-            value: The value to store.
-            ttl_ms: The TTL in milliseconds, or None for no expiry.
-            raise_too_large: Whether a value that is too large raises an error.
-
-        Returns:
-            False if the value is too large. The previous value is then deleted, because it is out of date.
-        """
+        """Return False if the value is too large. The previous value is then deleted, because it is out of date."""
         if ttl_ms == 0:
             self.delete_many([key])
             return True
@@ -129,16 +93,10 @@ class ExpiringValues:
     def set_many(
         self, values: Mapping[str, bytes], ttl_ms: int | None, *, raise_too_large: bool, raise_outage: bool = False
     ) -> list[str]:
-        """Store several values.
+        """Store several values as :meth:`set` does, and return the keys that could not be stored.
 
-        Args:
-            values: The values to store, by key.
-            ttl_ms: The TTL in milliseconds, or None for no expiry.
-            raise_too_large: Whether a value that is too large raises an error, after the others have been stored.
-            raise_outage: Whether to raise an error if an outage has kept every value from being stored.
-
-        Returns:
-            The keys that could not be stored. If a value is too large, the previous value of its key is deleted.
+        ``TooLarge`` is raised only after the other values have been stored. With ``raise_outage``, an outage raises its
+        error if it has kept every value from being stored.
         """
         if ttl_ms == 0:
             self.delete_many(values)
@@ -157,22 +115,10 @@ class ExpiringValues:
         return [key for key in values if key in errors]
 
     def add(self, key: str, value: bytes, ttl_ms: int | None, *, is_pickle: bool, raise_too_large: bool) -> bool:
-        """Store a value only if the key is not cached. In an AP keyspace, two concurrent calls may both succeed.
+        """Store a value only if the key is not cached, and return whether it was stored.
 
-        Args:
-            key: The cache key.
-            value: The value to store.
-            ttl_ms: The TTL in milliseconds, or None for no expiry.
-            is_pickle: Whether the value is a pickle. Unpickling ignores trailing bytes, so a random tag is appended
-                if it fits. The tag lets this call recognise its own write after a lost reply.
-            raise_too_large: Whether a value that is too large raises an error instead of logging a warning.
-
-        Returns:
-            Whether the value was stored.
-
-        Raises:
-            RequestTimeout: The outcome is unknown.
-            TooLarge: The value is too large, and ``raise_too_large`` is true.
+        Unpickling ignores trailing bytes, so a random tag is appended to a value that ``is_pickle``, if it fits. The
+        tag lets this call recognise its own write after a lost reply.
         """
         if ttl_ms == 0:
             return self.get(key) is None
@@ -220,13 +166,7 @@ class ExpiringValues:
             raise
 
     def modify(self, key: str, change: Callable[[bytes | None], bytes], ttl_ms: int | None = None) -> bool:
-        """Replace a value with the result of ``change``, and return True.
-
-        Args:
-            key: The cache key.
-            change: A function that receives the current value, or None if there is none, and returns the new value.
-            ttl_ms: The new TTL in milliseconds, or None to keep the remaining TTL.
-        """
+        """Replace a value with the result of ``change``, and return True. Without ``ttl_ms``, it keeps its TTL."""
 
         def merge(values: list[bytes]) -> bytes:
             return change(GetReply(values, None).value)
@@ -235,28 +175,13 @@ class ExpiringValues:
         return True
 
     def touch(self, key: str, ttl_ms: int | None) -> bool:
-        """Set a value's TTL, counted from now.
-
-        Args:
-            key: The cache key.
-            ttl_ms: The TTL in milliseconds, or None for no expiry.
-
-        Returns:
-            Whether the key was cached.
-        """
+        """Set a value's TTL, counted from now, and return whether the key was cached."""
         if ttl_ms == 0:
             return self.delete(key)
         return _retry_on_timeout(lambda: self._checked_client().touch(self._stored_key(key), ttl_ms or FOR_EVER_MS))
 
     def delete(self, key: str) -> bool:
-        """Delete a value.
-
-        Args:
-            key: The cache key.
-
-        Returns:
-            Whether the key was cached. In a CP keyspace, only one of several concurrent calls returns True.
-        """
+        """Return whether the key was cached. In a CP keyspace, only one of several concurrent calls returns True."""
         stored_key = self._stored_key(key)
         reply = self._read(stored_key)
         for _ in range(_DELETE_ATTEMPTS):
@@ -277,11 +202,7 @@ class ExpiringValues:
         return bool(reply.values)
 
     def delete_many(self, keys: Iterable[str]) -> bool:
-        """Delete several values, and return True.
-
-        Args:
-            keys: The cache keys.
-        """
+        """Delete several values, and return True."""
         stored_keys = self._stored_keys(keys)
         _retry_on_timeout(lambda: self._checked_client().delete_many(stored_keys, raise_on_error=True))
         return True
@@ -329,12 +250,7 @@ class ExpiringValues:
 
 
 class ValuesOrMisses:
-    """The methods of :class:`ExpiringValues`, for a cache that is empty and drops all writes during an outage.
-
-    Args:
-        values: The values.
-        breaker: The circuit breaker of their client.
-    """
+    """The methods of :class:`ExpiringValues`, for a cache that is empty and drops all writes during an outage."""
 
     def __init__(self, values: ExpiringValues, breaker: CircuitBreaker) -> None:
         self._values, self._call = values, breaker.call
@@ -371,14 +287,7 @@ class ValuesOrMisses:
 
 
 def to_ttl_ms(seconds: float) -> int:
-    """Convert a timeout to a TTL that a request can carry.
-
-    Args:
-        seconds: The timeout in seconds.
-
-    Returns:
-        The TTL in milliseconds. It is 0 if the timeout is not positive.
-    """
+    """Convert a timeout to a TTL that a request can carry. The TTL is 0 if the timeout is not positive."""
     return int(min(max(0, seconds * 1000), FOR_EVER_MS))
 
 

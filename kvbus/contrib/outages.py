@@ -48,11 +48,9 @@ logger = logging.getLogger("kvbus.contrib")
 
 
 def through_failover(call: Callable[[], Result], seconds: float = FAILOVER_SECONDS) -> Result:
-    """Repeat an idempotent call while the cluster is unavailable.
+    """Repeat an idempotent call while the cluster is unavailable. No attempt starts after ``seconds``.
 
-    Args:
-        call: The call. A write must have an idempotency key, or be harmless if it is applied twice or late.
-        seconds: The time after which no further attempt starts.
+    A write must have an idempotency key, or be harmless if it is applied twice or late.
     """
     deadline, unknown = monotonic() + seconds, None
     while True:
@@ -68,23 +66,14 @@ def through_failover(call: Callable[[], Result], seconds: float = FAILOVER_SECON
 
 
 class CircuitBreaker:
-    """Skips all calls after one has found no responding node, until a background thread gets a response again.
-
-    Args:
-        client: The client whose calls are guarded.
-    """
+    """Skips all calls after one has found no responding node, until a background thread gets a response again."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._is_open: Callable[[], bool] = lambda: False
 
     def call(self, call: Callable[[], Result], fallback: Result) -> Result:
-        """Return the result of a call, or ``fallback`` during an outage.
-
-        Args:
-            call: The call.
-            fallback: The result if the call is skipped, or if it fails because of an outage.
-        """
+        """Return the result of a call, or ``fallback`` if the call is skipped or fails because of an outage."""
         if self._is_open():
             return fallback
         try:

@@ -31,11 +31,7 @@ class SplitValues:
         self._client, self._read_seconds = client, read_seconds
 
     def read(self, keys: Sequence[bytes], *, with_ttl: bool = False) -> list[GetReply]:
-        """Return what is stored under the keys themselves, which may be manifests.
-
-        Raises:
-            ConfigError: The keyspace is not a CP keyspace.
-        """
+        """Return what is stored under the keys themselves, which may be manifests."""
         replies = through_failover(
             lambda: self._client.get_many(keys, raise_on_error=True, with_ttl=with_ttl), self._read_seconds()
         )
@@ -64,11 +60,9 @@ class SplitValues:
             self._replace(key, manifest, ttl_ms)
 
     def delete(self, key: bytes) -> None:
-        """Delete a value."""
         self._replace(key, None, None)
 
     def touch(self, key: bytes, ttl_ms: int) -> None:
-        """Set a value's TTL."""
         for part in _part_keys(key, through_failover(lambda: self._client.get(key)).value):
             through_failover(partial(self._client.touch, part, ttl_ms + _EXTRA_TTL_MS))
         through_failover(lambda: self._client.touch(key, ttl_ms))

@@ -16,11 +16,7 @@ _KEEP_ALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPALIVE": 300, "TCP_KEEPINTVL": 100, 
 
 
 def listen(address: Address, option: str) -> socket.socket:
-    """Open a listening socket.
-
-    Raises:
-        ConfigError: The address is in use or does not belong to this machine. The message names ``option``.
-    """
+    """Open a listening socket."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     # asyncio disables Nagle's algorithm only on sockets that state their protocol.
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
@@ -56,11 +52,7 @@ def bound_address(listener: socket.socket) -> Address:
 
 
 def tls_context(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
-    """Return the server's TLS context, or None without a certificate. The certificate's file may contain the key.
-
-    Raises:
-        ConfigError: The files cannot be used.
-    """
+    """Return the server's TLS context, or None without a certificate. The certificate's file may contain the key."""
     if certificate is None:
         return None
     for path in (certificate, key or certificate):

@@ -71,11 +71,7 @@ async def running(settings: Settings) -> AsyncGenerator[Mapping[str, Address]]:
 
 
 async def _check_credentials(user: User, settings: Settings) -> bool:
-    """Return whether a node has accepted the user. The cluster may start after the gateway.
-
-    Raises:
-        ConfigError: The nodes reject the user's credentials.
-    """
+    """Return whether a node has accepted the user. The cluster may start after the gateway."""
     try:
         await user.describe()
     except Unauthorized as error:

@@ -31,11 +31,7 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, option: str) -> Address:
-        """Parse ``HOST:PORT``. A port without a host means the loopback address.
-
-        Raises:
-            ConfigError: The text is not an address. The message names ``option``.
-        """
+        """Parse ``HOST:PORT``. A port without a host means the loopback address."""
         given = text.strip().lower()
         address = given if split_address(given)[0] else join_address(LOOPBACK, given.removeprefix(":"))
         if not is_address(address, lowest_port=0):
@@ -57,11 +53,7 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The validated options of ``kvbus gateway``.
-
-    Raises:
-        ConfigError: The options are incomplete, or they would expose the cluster without ``insecure``.
-    """
+    """The validated options of ``kvbus gateway``."""
 
     nodes: Sequence[str]
     """The client addresses of some nodes."""
@@ -110,11 +102,7 @@ class Settings:
 
 
 def parse_databases(given: Sequence[str]) -> dict[int, str]:
-    """Parse the values of ``--db``. Database 0 is the default keyspace unless it is given.
-
-    Raises:
-        ConfigError: A value is not ``NUMBER=KEYSPACE``, or a number is given twice.
-    """
+    """Parse the values of ``--db``. Database 0 is the default keyspace unless it is given."""
     databases: dict[int, str] = {}
     for text in given:
         digits, _, keyspace = (part.strip() for part in text.partition("="))

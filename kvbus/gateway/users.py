@@ -44,7 +44,6 @@ class Description(NamedTuple):
     capabilities: Mapping[str, Capabilities]
 
     def value_bytes(self, keyspace: str) -> int:
-        """Return the maximum size of a value in a keyspace."""
         return cast("int", self.keyspaces.get(keyspace, {}).get("value_bytes", self.limits["value_bytes"]))
 
 
@@ -123,7 +122,6 @@ class User:
         return await step()
 
     async def close(self) -> None:
-        """Close the user's client."""
         if self._refresh is not None:
             self._refresh.cancel()
         await self.client.close()
@@ -171,7 +169,6 @@ class Users:
         return user if is_named else None
 
     async def close(self) -> None:
-        """Close the clients of all users."""
         for user in self.all:
             await user.close()
 

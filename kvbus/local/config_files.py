@@ -173,7 +173,6 @@ def write_switched(nodes: Sequence[LocalNode], switched: Mapping[str, KeyspaceSe
 
 
 def _read_extra_settings(extra: Path) -> dict[str, object]:
-    """Read the settings that a user adds for all nodes."""
     added = read_toml(extra)
     for section in _GENERATED_SECTIONS:
         if section in added:
@@ -282,7 +281,6 @@ def _addresses(
 
 
 def _table(settings: Mapping[str, object], name: str) -> Mapping[str, object]:
-    """Return a table of settings, or an empty one if it is missing."""
     table = settings.get(name)
     return cast("Mapping[str, object]", table) if isinstance(table, Mapping) else {}
 

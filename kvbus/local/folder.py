@@ -49,12 +49,10 @@ class LocalNode:
 
     @property
     def folder(self) -> Path:
-        """The node's directory."""
         return Path(self.config).parent
 
     @property
     def log(self) -> Path:
-        """The node's log file."""
         return self.folder / "log"
 
     def port(self, purpose: str = "client") -> int:
@@ -70,7 +68,6 @@ class LocalNode:
             return MemberId(name=self.name)
 
     def is_running(self) -> bool:
-        """Return whether the node's process is alive."""
         return is_node(self.pid, self.config)
 
     def is_paused(self) -> bool:
@@ -85,7 +82,6 @@ class LocalNode:
             sleep(_POLL_SECONDS)
 
     def resume(self) -> None:
-        """Resume a paused node."""
         self._signal(signal.SIGCONT)
 
     def request_stop(self) -> None:
@@ -125,9 +121,6 @@ def planned_node(folder: Path, number: int, base_port: int, host: str = HOST) ->
     """Return the entry for node ``number`` (counted from 0) of a cluster in ``folder``.
 
     Each node has a block of ten ports on ``host`` and uses the first four.
-
-    Raises:
-        ConfigError: The ports would exceed 65535.
     """
     first = base_port + PORTS_PER_NODE * number
     if first + len(PORT_NAMES) > 65_536:
@@ -164,11 +157,7 @@ def _is_non_directory(folder: Path) -> bool:
 
 
 class ClusterFolder:
-    """The directory of a local cluster and its ``cluster.json``. The directory does not have to exist yet.
-
-    Raises:
-        ConfigError: The path exists but is not a directory, or the system is Windows.
-    """
+    """The directory of a local cluster and its ``cluster.json``. The directory does not have to exist yet."""
 
     def __init__(self, folder: Path) -> None:
         require_posix("a local cluster (--dir)", "name a running cluster with --connect")
@@ -178,7 +167,6 @@ class ClusterFolder:
         self.path = folder / "cluster.json"
 
     def exists(self) -> bool:
-        """Return whether a cluster has been created in this directory."""
         return self.path.exists()
 
     def client_key(self, environ: Mapping[str, str]) -> str | None:
@@ -205,11 +193,7 @@ class ClusterFolder:
         return ""
 
     def nodes(self) -> list[LocalNode]:
-        """Read the nodes from ``cluster.json``.
-
-        Raises:
-            ConfigError: There is no cluster, or the file is corrupt.
-        """
+        """Read the nodes from ``cluster.json``."""
         try:
             return [self._relocate(node) for node in self.listed()]
         except FileNotFoundError:
@@ -230,7 +214,6 @@ class ClusterFolder:
         return [_node(entry) for entry in entries]
 
     def _relocate(self, node: LocalNode) -> LocalNode:
-        """Adjust a listed node's paths to this directory, which may have been moved or copied."""
         config, data_dir = _files(self.folder, node.name)
         listed = Path(node.config)
         if node.config == config or (listed.exists() and Path(config).exists() and listed.samefile(config)):
@@ -242,11 +225,7 @@ class ClusterFolder:
         return replace(node, config=config, data_dir=data_dir, pid=None)
 
     def node(self, name: str) -> LocalNode:
-        """Read one node from ``cluster.json``.
-
-        Raises:
-            ConfigError: There is no cluster, or it has no node of this name.
-        """
+        """Read one node from ``cluster.json``."""
         nodes = self.nodes()
         match = next((node for node in nodes if node.name == name), None)
         if match is None:

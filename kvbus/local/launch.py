@@ -41,9 +41,6 @@ def start(node: LocalNode, within: Sequence[str] = ()) -> StartedNode:
 
     ``within`` is put in front of the node's command line, for example to enter a network namespace. That program must
     exec the node rather than fork it.
-
-    Raises:
-        ConfigError: The node's directory or configuration file is missing.
     """
     if not Path(node.config).is_file():
         raise ConfigError(f"{node.config} is missing; restore it, or create a cluster in another --dir")
@@ -159,7 +156,6 @@ def _is_ready(response: Mapping[str, object], names: Sequence[str]) -> bool:
 
 
 def is_serving(response: Mapping[str, object]) -> bool:
-    """Return whether a ``/readyz`` response says that the node serves clients."""
     return bool(response.get("ready")) or _serves_while_waiting(response)
 
 

@@ -20,11 +20,7 @@ _KEPT_OFFSET = _BLOCK_PORTS - 2
 
 
 def check_ports(nodes: Sequence[LocalNode]) -> None:
-    """Check that every port of ``nodes`` is free.
-
-    Raises:
-        ConfigError: A port is in use. The message names it and suggests a free base port.
-    """
+    """Check that every port of ``nodes`` is free."""
     for node in nodes:
         for purpose in PORT_NAMES:
             if not _can_be_bound(port := node.port(purpose)):
@@ -79,7 +75,6 @@ class PortBlock:
         raise OSError(f"no {nodes * PORTS_PER_NODE} free ports above {_FIRST_PORT}")
 
     def close(self) -> None:
-        """Release the reservation."""
         for claim in self._claims:
             claim.close()
 

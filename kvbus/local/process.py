@@ -32,11 +32,7 @@ _EXEC_SECONDS = 1.0
 
 
 def python_executable() -> str:
-    """Return the Python interpreter. In a bundled program or under uWSGI, ``sys.executable`` is another program.
-
-    Raises:
-        ConfigError: This process has no interpreter that it could start.
-    """
+    """Return the Python interpreter. In a bundled program or under uWSGI, ``sys.executable`` is another program."""
     is_frozen = hasattr(sys, "frozen")
     # A program that embeds Python passes it no command line.
     if re.fullmatch(r"python[0-9.]*t?", Path(sys.executable or "").name) or (sys.orig_argv and not is_frozen):
@@ -165,7 +161,6 @@ def is_node(pid: int | None, config: str) -> bool:
 
 
 def send_signal(pid: int, number: signal.Signals) -> None:
-    """Send a signal, and ignore a process that has already exited."""
     with suppress(ProcessLookupError):
         os.kill(pid, number)
 

@@ -186,7 +186,6 @@ class TemporaryCluster:
             self._hung.add(name)
 
     def resume(self, name: str) -> None:
-        """Resume a node that is paused or hung."""
         self.nodes[name].resume()
         self._hung.discard(name)
 
@@ -207,7 +206,6 @@ class TemporaryCluster:
         self.apply_dc_delay(*names)
 
     def data_bytes(self) -> int:
-        """Return the total size of the nodes' data directories in bytes."""
         return sum(file.stat().st_size for node in self.nodes.values() for file in Path(node.data_dir).rglob("*"))
 
     def close(self) -> None:

@@ -70,7 +70,6 @@ class CallOrder:
                 self.submit_deferred(operation)
 
     def close(self) -> None:
-        """Fail all deferred operations."""
         self.withdraw(list(self._deferred), "the client was closed before the request was sent")
 
     def _submit_in_order(self, operation: Operation) -> bool:

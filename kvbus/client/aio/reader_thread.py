@@ -39,7 +39,6 @@ class ReaderThread:
             self._wake()
 
     def remove_reader(self, descriptor: int) -> None:
-        """Stop calling the callback of ``descriptor``."""
         with self._lock:
             self._callbacks.pop(descriptor, None)
             self._wake()

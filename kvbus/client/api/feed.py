@@ -51,11 +51,7 @@ class ChangeBatch(NamedTuple, Generic[C]):
 
 
 class ChangeFeed(Watch[ChangeBatch[Change]]):
-    """One call of ``changes``.
-
-    Raises:
-        BadRequest: The cursor ``after`` is malformed, or belongs to another prefix.
-    """
+    """One call of ``changes``."""
 
     max_unread = 16
 
@@ -70,7 +66,6 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
     def poller(
         self, state: WatchState, source: Source, topology: Fields, clock: Callable[[], float], *, is_resumed: bool
     ) -> NodeFeed:
-        """Return the logic that polls one node."""
         size = group_size(topology, self.params.keyspace)
         if not self._has_reply:
             # The topology may come from a node that does not know the keyspace yet, so only a reply confirms it.
@@ -80,7 +75,6 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
         return NodeFeed(self, source, _groups_of(source.partitions, size), clock)
 
     def fail(self, error: ClientError) -> None:
-        """Stop the feed with an error, unless it has stopped already."""
         is_outdated = rejected_field(error) == "after"
         super().fail(Unsupported("a node's version has no change feeds; upgrade all members") if is_outdated else error)
 
@@ -93,9 +87,6 @@ class ChangeFeed(Watch[ChangeBatch[Change]]):
         """Advance the positions, and add a batch if all of them are known.
 
         The first batch of a feed without a cursor has no changes, because the caller's scan finds their effects.
-
-        Raises:
-            ClientError: The groups in the reply do not match those of the request or of the cursor.
         """
         if [group for group, _ in reply["after"]] != groups:
             raise StaleEpoch("the node has other Raft groups than the topology; refresh the topology")

@@ -129,7 +129,6 @@ def incr(
     idempotency_key: object,
     options: CallerOptions,
 ) -> Request:
-    """Build an increment. ``idempotency_key`` is its optional idempotency key."""
     params = resolve_params(defaults, options, INCREMENT_OPTIONS, "incr") if options else defaults
     if not isinstance(by, int) or isinstance(by, bool):
         raise TypeError(f"by must be an int, not {type(by).__name__}")
@@ -197,7 +196,7 @@ def txn(
     idempotency_key: object,
     options: CallerOptions,
 ) -> Request:
-    """Build a transaction, which is routed by its first key. ``idempotency_key`` is its optional idempotency key."""
+    """Build a transaction, which is routed by its first key."""
     params = resolve_params(defaults, options, TXN_OPTIONS, "txn") if options else defaults
     fields: Options = ()
     if expect is not None and (revisions := [_txn_revision(key, rev) for key, rev in _pairs(expect, "expect")]):
@@ -217,7 +216,6 @@ def txn(
 
 
 def transaction_keys(params: RequestParams) -> list[bytes]:
-    """Return the distinct keys of a transaction."""
     keys: dict[bytes, None] = {}
     for name, items in params.options:
         if name in ("put", "expect"):
@@ -289,7 +287,6 @@ def _unsigned(number: object, name: str) -> int:
 def puts(
     factory: OperationFactory[Request], defaults: RequestParams, items: Items, options: CallerOptions
 ) -> list[Request]:
-    """Return a put for each item, in order."""
     _reject_string(items, "put", "a dict or a list of (key, value) pairs")
     params = resolve_params(defaults, options, WRITE_OPTIONS, "put_many") if options else defaults
     if isinstance(items, Mapping):
@@ -303,7 +300,6 @@ def puts(
 def gets(
     factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
-    """Return a get for each key, in order."""
     _reject_string(keys, "get", "a list of keys")
     params = resolve_params(defaults, options, GET_OPTIONS, "get_many") if options else defaults
     return [get(factory, params, key, {}) for key in keys]
@@ -312,7 +308,6 @@ def gets(
 def deletes(
     factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
-    """Return a delete for each key, in order."""
     _reject_string(keys, "delete", "a list of keys")
     return [delete(factory, defaults, key, None, options) for key in keys]
 

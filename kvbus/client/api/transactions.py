@@ -58,11 +58,7 @@ class Attempt:
         self.has_ended = False
 
     def key(self, key: Text) -> bytes:
-        """Convert a key that the function uses.
-
-        Raises:
-            RuntimeError: The function has already returned, so the operation would have no effect.
-        """
+        """Convert a key that the function uses. Once the function has returned, an operation would have no effect."""
         if self.has_ended:
             raise RuntimeError("the transaction has ended; use it only inside the function that transact() calls")
         return to_bytes(key, "key")
@@ -79,7 +75,6 @@ class Attempt:
         return self.reads[key].value
 
     def read_ttl(self, key: bytes) -> Procedure[int | None]:
-        """Return the TTL that the function sees for ``key``."""
         if key in self.writes and key not in self.kept:
             write = self.writes[key]
             return None if write is None else write[1]

@@ -41,7 +41,6 @@ class Turn(Operation):
         self.on_ended: Callable[[Turn], bool] | None = None
 
     def settle(self, outcome: Outcome) -> None:
-        """Store the outcome, and wake the call."""
         self.outcome = outcome
         if self.on_settled is not None:
             self.on_settled()

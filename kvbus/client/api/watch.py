@@ -220,7 +220,6 @@ class Watch(Generic[Event]):
         self.changes.append(Change(None))
 
     def notify(self) -> None:
-        """Call the listeners."""
         for listener in [*self.listeners]:
             listener()
 
@@ -247,7 +246,6 @@ class Source(NamedTuple):
 
 
 def placement_of(topology: Fields, keyspace: str) -> str:
-    """Return the placement of a keyspace."""
     return cast("Mapping[str, str]", topology.get("placements") or {}).get(keyspace, "keys")
 
 

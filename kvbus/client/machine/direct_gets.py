@@ -177,18 +177,15 @@ class DirectGets:
         return True
 
     def lost(self, address: str, now: float) -> None:
-        """Stop waiting for a node whose connection was lost."""
         if self.awaited.pop(address, None) is self.attempt:
             self.fall_back(now)
 
     def fall_back(self, now: float) -> None:
-        """Abandon the direct get in flight, if there is one."""
         if self.attempt is not None:
             self._pause(now)
             self._end(self.attempt, None)
 
     def close(self, error: Outcome) -> None:
-        """Fail the direct get in flight, if there is one."""
         if self.attempt is not None:
             self._end(self.attempt, error)
 

@@ -125,7 +125,6 @@ class Handshakes:
         return {address: member.name for address, member in self.verified.items()}
 
     def check_due(self, now: float) -> None:
-        """Set ``is_due`` if a hello must be repeated."""
         self.is_due = self.is_due or any(pending.due <= now for pending in self._pending.values())
 
     def hellos(self, now: float) -> list[tuple[str, bytes, bool]]:

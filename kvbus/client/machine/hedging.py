@@ -44,7 +44,6 @@ class Attempt(Operation):
         self.alone, self.deadline, self.hedge, self._settled = request.alone, request.deadline, hedge, settled
 
     def settle(self, outcome: Outcome) -> None:
-        """Record the outcome, and queue this copy."""
         self.outcome = outcome
         self._settled.append(self)
 

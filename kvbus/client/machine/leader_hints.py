@@ -19,9 +19,6 @@ _REFRESH_SECONDS = 1.0
 class LeaderHints:
     """One client's hints. A Raft group is identified by its first partition, and all CP keyspaces share the groups.
 
-    Args:
-        links: The state of the connections.
-
     Attributes:
         keyspaces: The keyspaces whose writes go to the leader.
     """

@@ -32,7 +32,6 @@ class Locality:
         self._pinged_at: dict[str, float] = {}
 
     def record_round_trip(self, address: str, seconds: float) -> None:
-        """Record the round-trip time of a node's hello."""
         self._seconds[address] = seconds
         self._unconfirmed[address] = None
         self._recompute()
@@ -42,7 +41,6 @@ class Locality:
         return [address for address in self._unconfirmed if self.local and address not in self.local]
 
     def record_ping(self, address: str, now: float) -> None:
-        """Record that one of :meth:`due_pings` was sent."""
         del self._unconfirmed[address]
         self._pinged_at[address] = now
 
@@ -53,7 +51,6 @@ class Locality:
             self._recompute()
 
     def set_data_centres(self, dcs: Mapping[str, str]) -> None:
-        """Update the data centre of each address."""
         self._dcs = dcs
         self._recompute()
 

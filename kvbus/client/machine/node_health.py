@@ -149,7 +149,6 @@ class NodeHealth:
             self.is_measuring = self.awaits_verdict = True
 
     def on_lag_reply(self, address: str, now: float) -> None:
-        """Process the reply to a ping that measures the round trip."""
         node = self._links.nodes[address]
         if node.pinged_at < inf:
             self.round_trips.record(address, now - node.pinged_at)
@@ -165,7 +164,6 @@ class NodeHealth:
             node.notified_at = now
 
     def on_report(self, address: str, reply: Fields, now: float) -> None:
-        """Process a reply to ``await_links``."""
         nodes = self._links.nodes
         nodes[address].notified_at = now
         match reply:
@@ -240,7 +238,6 @@ class NodeHealth:
         return now < self._reported_by
 
     def is_reported_as_hung(self, address: str) -> bool:
-        """Return whether another node reports that ``address`` hangs."""
         name = self._names().get(address)
         return any(self._accuses(node.report, address, name) for node in self._links.nodes.values() if node.report)
 

@@ -200,7 +200,6 @@ class KeyOrders:
                     break
 
     def queue_behind(self, operation: Operation) -> Sequence[Operation]:
-        """Return the operations that wait for ``operation`` on its key."""
         return self._orders[operation.params.keyspace].queue(operation.key or b"")
 
     def requeue(self, operations: Sequence[Operation]) -> list[Operation]:
@@ -249,7 +248,6 @@ class KeyOrders:
         return shed
 
     def waiting(self) -> int:
-        """Return the number of queued operations."""
         return sum(1 for order in self._orders.values() if order.has_waiting for _ in order.waiting())
 
 

@@ -66,16 +66,13 @@ class RetryingMachine(ClientMachine):
 
     @property
     def busy(self) -> bool:
-        """Whether any operation or watch is pending."""
         return bool(self._running) or super().busy
 
     @property
     def sendable(self) -> bool:
-        """Whether a flush would send something or complete an operation."""
         return bool(self._settled) or super().sendable
 
     def flush(self, now: float) -> list[Send]:
-        """Start the requests that are due, and return the frames to send."""
         self._advance_calls(now)
         return super().flush(now)
 

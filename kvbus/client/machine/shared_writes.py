@@ -48,7 +48,6 @@ def grouped(operations: Iterable[Operation], modes: KeyspaceModes, max_keys: int
 
 
 def transaction_of(writes: Sequence[Operation]) -> Operation:
-    """Return the transaction that performs a group of writes."""
     first = writes[0]
     puts = tuple((each.key, each.value) for each in writes if each.value is not None)
     deletes = tuple(each.key for each in writes if each.value is None)

@@ -812,7 +812,6 @@ class ClientMachine:
         return address
 
     def _update_leader_hints(self, raft_group: int, address: str, reply: Fields, outcome: Outcome) -> None:
-        """Learn from the reply to a CP write."""
         if isinstance(outcome, NoQuorum | RequestTimeout | ShuttingDown):
             self._leader_hints.forget(address)
         elif "leader" in reply:
@@ -885,7 +884,6 @@ class ClientMachine:
             (self._delayed if operation.due > now else self._waiting).append(operation)
 
     def _unsent_error(self, operation: Operation, now: float) -> Outcome:
-        """Return the error for an operation that was never sent."""
         if not self._has_room() or self._choose_node(ANY_NODE, now) is not None:
             return queue_timeout()
         links = self.links

@@ -53,7 +53,6 @@ class AdaptiveThrottle:
         account.active_until = now + deadline_ms / 1000 * _ACTIVE_SHARE
 
     def record_accepted(self, keyspace: str, count: int) -> None:
-        """Record that a node has served ``count`` operations."""
         if (account := self.keyspaces.get(keyspace)) is not None:
             account.credit += count * _SENT_PER_ACCEPTED
 

@@ -32,23 +32,19 @@ def no_answer(operation: Operation, address: str) -> Outcome:
 
 
 def unknown_outcome(message: str, cause: str) -> Outcome:
-    """Return the error for a write that may have been applied."""
     return RequestTimeout(f"{message}; a write may have been applied, or may still be", details={"cause": cause})
 
 
 def closed_in_flight() -> Outcome:
-    """Return the error for an operation that was in flight when its client was closed."""
     return unknown_outcome("the client was closed before the answer came", "client closed")
 
 
 def queue_timeout() -> Outcome:
-    """Return the error for an operation that timed out in the client's queue."""
     message = "too many operations were issued before it; issue fewer at a time or set a longer deadline_ms"
     return ClientOverloaded(message, details={"retry_after_ms": _RETRY_AFTER_MS})
 
 
 def unreachable(links: NodeLinks) -> Outcome:
-    """Return the error for an operation that could not be sent to any node."""
     if links.all_unauthorized:
         by_reason: dict[str, list[str]] = {}
         for name, node in links.nodes.items():

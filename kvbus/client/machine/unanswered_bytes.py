@@ -104,7 +104,6 @@ class UnansweredBytes:
         return removed
 
     def count_held(self) -> int:
-        """Return the number of operations that are waiting."""
         queues = [queue for node in self.nodes.values() for queue in node.held.values()]
         return sum(len(held.operations) for queue in queues for held in queue)
 

@@ -384,7 +384,6 @@ class Client(BlockingOperations):
             self._send_for_others(shared_poller)
 
     def _run_on_new_client(self, operations: Sequence[Operation]) -> None:
-        """Run the operations on a temporary client with separate connections."""
         with Client(self._addresses, **self._client_settings.arguments()) as other:
             other._run(operations)
 

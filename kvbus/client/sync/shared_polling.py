@@ -45,7 +45,6 @@ class Call:
         return settled == len(operations)
 
     def unsettled(self) -> list[Operation]:
-        """Return the operations that have no outcome."""
         return [operation for operation in self.operations if operation.outcome is None]
 
     def claim_notification(self) -> bool:
@@ -130,7 +129,6 @@ class SharedPoller:
         return call is not None and not call.has_ended
 
     def enter(self, call: Call) -> None:
-        """Register the current thread's call."""
         self._calls[get_ident()] = call
 
     def leave(self) -> None:

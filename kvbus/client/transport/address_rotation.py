@@ -36,7 +36,6 @@ class AddressRotation:
 
     @property
     def has_more(self) -> bool:
-        """Whether an address remains untried in this round."""
         return any(endpoint not in self._tried for endpoint in self._endpoints)
 
     def next(self, now: float) -> str | None:

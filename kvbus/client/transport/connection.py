@@ -136,7 +136,6 @@ class DealerConnection:
         return True
 
     def receive(self) -> Iterator[bytes]:
-        """Yield the replies that have arrived."""
         receive = self.socket.recv
         is_first = True
         try:
@@ -158,7 +157,6 @@ class DealerConnection:
             return
 
     def _receive_rest(self) -> bytes:
-        """Join the remaining frames of a multipart message."""
         frames = [self.socket.recv(_NOBLOCK, copy=False)]
         while frames[-1].more:
             frames.append(self.socket.recv(_NOBLOCK, copy=False))
@@ -206,7 +204,6 @@ class DealerConnection:
         return bool(state != _ESTABLISHED or silence_ms >= self._stale_ms)
 
     def close(self) -> None:
-        """Close both sockets."""
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(0)

@@ -146,7 +146,6 @@ class SocketPool:
                 self._reconnect(address)
 
     def read_replies(self, connection: DealerConnection) -> None:
-        """Pass the replies that have arrived to the state machine."""
         received, address, now = self.machine.received, connection.address, monotonic()
         for body in connection.receive():
             received(address, body, now)

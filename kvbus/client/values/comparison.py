@@ -68,7 +68,6 @@ class Comparison:
     """Compares the values of the type that ``schema`` describes.
 
     Args:
-        schema: The type.
         entered: The ids of the objects whose attributes are being compared. Such objects may refer to each other.
     """
 
@@ -76,7 +75,6 @@ class Comparison:
         self._schema, self._entered = schema, entered
 
     def differences(self, original: Any, loaded: Any) -> Sequence[Difference]:
-        """Return the parts in which ``loaded`` differs from ``original``."""
         kind: type[Any] = loaded.__class__
         if (kind in _SCALARS or self._schema.is_flat) and is_equal(original, loaded):
             return ()

@@ -22,9 +22,6 @@ def check_host(request: Request, names: Collection[str]) -> None:
 
     With DNS rebinding, a web page makes its own name resolve to this machine, and the browser then treats the gateway
     as the page's origin. Such a request still carries the page's name. An IP address cannot be rebound.
-
-    Raises:
-        Refused: The request is for another host.
     """
     # HTTP/1.0 has no Host header, but every browser sends one.
     match = _AUTHORITY.fullmatch(request.headers.get("host", "localhost").lower())
@@ -39,11 +36,7 @@ def check_host(request: Request, names: Collection[str]) -> None:
 
 
 def check_origin(request: Request) -> None:
-    """Reject a request that a browser has sent for a page of another origin.
-
-    Raises:
-        Refused: The request comes from such a page.
-    """
+    """Reject a request that a browser has sent for a page of another origin."""
     headers = request.headers
     # The browser's own verdict holds even if a proxy has changed Host. Browsers send it only to localhost and over
     # HTTPS, so a page cannot obtain it by DNS rebinding.
@@ -67,16 +60,11 @@ def bearer_token(request: Request) -> bytes:
 
 
 def unauthenticated(message: str) -> Refused:
-    """Return the error for a missing or wrong token."""
     return Refused(401, "unauthenticated", message, {"www-authenticate": "Bearer"})
 
 
 def authenticate(request: Request, users: Users) -> User:
-    """Return the user who has sent a request.
-
-    Raises:
-        Refused: The gateway requires a password, and the request has none or a wrong one.
-    """
+    """Return the user who has sent a request."""
     user = users.anonymous or users.authenticate(bearer_token(request))
     if user is None:
         raise unauthenticated("send a password from the gateway's users file as Authorization: Bearer PASSWORD")

@@ -41,7 +41,6 @@ class App:
     metrics: Metrics
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serve one request."""
         started_at, request, name = monotonic(), Request(scope, receive), "other"
         try:
             self._check(request)

@@ -40,7 +40,6 @@ class Conditions(NamedTuple):
 
     @classmethod
     def of(cls, arguments: Mapping[str, str]) -> Conditions:
-        """Return the conditions among the arguments of a call."""
         return cls(arguments.get(IF_MATCH.name), arguments.get(IF_NONE_MATCH.name))
 
     def failed_header(self, tag: str | None, *, exists: bool) -> str | None:

@@ -73,19 +73,16 @@ class HttpConnection(H11Protocol):
             self._refuse(Refused(503, "overloaded", f"the gateway has {MAX_CONNECTIONS} connections; retry later"))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop the watchdog."""
         if self._watchdog is not None:
             self._watchdog.cancel()
             self._metrics.connections.labels("http").dec()
         super().connection_lost(exc)
 
     def on_response_complete(self) -> None:
-        """Record that the connection makes progress."""
         self._progress += 1
         super().on_response_complete()
 
     def resume_writing(self) -> None:
-        """Record that the client reads."""
         self._progress += 1
         super().resume_writing()
 

@@ -136,7 +136,6 @@ async def _get(call: Call) -> Response:
 
 
 async def _put(call: Call) -> Response:
-    """Store the request's body."""
     version = await call.user.with_current_settings(partial(_named_version, call))
     return await _write(call, await _body(call), version)
 
@@ -147,7 +146,6 @@ async def _delete(call: Call) -> Response:
 
 
 async def _incr(call: Call) -> Response:
-    """Add to a counter and respond with the new number."""
     arguments = call.arguments
     await checked_keyspace(call)
     number = await call.user.client.incr(

@@ -86,7 +86,6 @@ _ERRORS = {
 
 
 def describe(operations: Sequence[Operation], *, needs_password: bool) -> dict[str, object]:
-    """Return the OpenAPI document for ``operations``."""
     paths: dict[str, dict[str, object]] = {}
     for operation in operations:
         paths.setdefault(operation.path, {})[operation.method.lower()] = _operation(operation)

@@ -37,7 +37,6 @@ class Kind:
 
 
 def integer(lowest: int, highest: int) -> Kind:
-    """Return the type of decimal numbers in a range."""
 
     def parse(text: bytes) -> int | None:
         return int(text) if _INTEGER.fullmatch(text) and lowest <= int(text) <= highest else None
@@ -47,7 +46,6 @@ def integer(lowest: int, highest: int) -> Kind:
 
 
 def matching(pattern: str, expected: str, convert: Callable[[str], object] = str) -> Kind:
-    """Return the type of ASCII texts that match a regular expression."""
     compiled = re.compile(pattern.encode())
 
     def parse(text: bytes) -> object:
@@ -57,13 +55,11 @@ def matching(pattern: str, expected: str, convert: Callable[[str], object] = str
 
 
 def one_of(*names: str) -> Kind:
-    """Return the type of a choice among names."""
     choices = {name.encode(): name for name in names}
     return Kind(choices.get, " or ".join(names), {"type": "string", "enum": list(names)})
 
 
 def byte_string(shortest: int, longest: int) -> Kind:
-    """Return the type of byte strings with a bounded length."""
     return Kind(
         lambda text: text if shortest <= len(text) <= longest else None,
         f"{shortest} to {longest} bytes long",
@@ -137,11 +133,7 @@ class Operation:
         return values
 
     def parse(self, request: Request, path: Mapping[str, bytes]) -> dict[str, object]:
-        """Return the arguments of a request.
-
-        Raises:
-            BadRequest: A parameter is unknown, repeated, missing or invalid.
-        """
+        """Return the arguments of a request."""
         query = self._query(request.scope["query_string"])
         arguments: dict[str, object] = {}
         for name, location, kind, _, is_required in self.parameters:
@@ -161,11 +153,7 @@ class Operation:
         return arguments
 
     async def check_body(self, request: Request) -> None:
-        """Reject a body that the operation would ignore or misread.
-
-        Raises:
-            ClientError: The body is unexpected, partial or encoded.
-        """
+        """Reject a body that the operation would ignore or misread."""
         headers = request.headers
         if not self.has_body:
             # Some clients announce chunks even for an empty body.

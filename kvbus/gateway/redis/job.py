@@ -98,5 +98,4 @@ def is_mixed(jobs: Sequence[Job]) -> bool:
 
 
 def keys_of(jobs: Sequence[Job]) -> tuple[bytes, ...]:
-    """Return the distinct keys of some jobs."""
     return jobs[0].keys if len(jobs) == 1 else tuple({key: None for job in jobs for key in job.keys})

@@ -70,7 +70,6 @@ class RequestParser:
 
     @property
     def buffered_bytes(self) -> int:
-        """The number of bytes that have not been parsed yet."""
         return len(self._buffer) - self._position
 
     def feed(self, data: bytes) -> None:

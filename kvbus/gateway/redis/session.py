@@ -181,7 +181,6 @@ class Session:
         return QUEUED
 
     def transaction_job(self) -> Job:
-        """Return the job for the queued commands."""
         calls = self.queued or []
         keys = dict.fromkeys([*self.watched, *(key for call in calls for key in call.keys)])
         job = Job(OTHER, tuple(keys), Transaction(calls, self.watched))

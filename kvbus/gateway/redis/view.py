@@ -76,7 +76,6 @@ class KeyspaceInfo(NamedTuple):
             )
 
     def cross_slot_advice(self) -> str:
-        """Return how to use several keys in one atomic step."""
         return "put the same {tag} in all keys, or " * (self.placement == "tags") + self.remedy
 
     def require_typed(self, feature: str) -> None:

@@ -80,7 +80,6 @@ class ScanOptions(NamedTuple):
 
 
 def scan_options(arguments: Sequence[bytes], *, accepts_type: bool = False) -> ScanOptions:
-    """Parse a cursor and the options that follow it."""
     if not (arguments[0].isdigit() and len(arguments[0]) <= 20):
         raise RedisError("invalid cursor")
     options = {name.upper(): value for name, value in zip(arguments[1::2], arguments[2::2], strict=False)}

@@ -137,7 +137,6 @@ _OTHER_COMMANDS = frozenset(
 
 
 def unsupported(name: bytes) -> RedisError:
-    """Return the error for a command that the gateway does not serve."""
     feature = _MISSING.get(name.upper())
     reason = (
         f"the kvbus gateway has no {feature}"
