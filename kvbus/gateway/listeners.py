@@ -1,4 +1,4 @@
-"""Listening sockets and their TLS context."""
+"""The listening sockets, and the state and the TLS context that the gateway's listeners share."""
 
 from __future__ import annotations
 
@@ -6,13 +6,25 @@ import socket
 import ssl
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 from kvbus.errors import ConfigError
-from kvbus.gateway.settings import Address
+from kvbus.gateway.metrics import Metrics
+from kvbus.gateway.settings import Address, Settings
+from kvbus.gateway.users import Users
 
 BACKLOG = 1024
 _KEEP_ALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPALIVE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
 """The defaults of Redis: a first probe after 300 s, and three probes in all. macOS has ``TCP_KEEPALIVE`` instead."""
+
+
+class Gateway(NamedTuple):
+    """The settings, users, metrics and TLS context of a running gateway. ``tls`` is None without TLS."""
+
+    settings: Settings
+    users: Users
+    metrics: Metrics
+    tls: ssl.SSLContext | None
 
 
 def listen(address: Address, option: str) -> socket.socket:

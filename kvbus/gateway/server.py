@@ -15,9 +15,8 @@ import structlog
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.errors import ClientError, ConfigError, Unauthorized
-from kvbus.gateway.context import Gateway
 from kvbus.gateway.http.listener import serve_http
-from kvbus.gateway.listeners import bound_address, listen, tls_context
+from kvbus.gateway.listeners import Gateway, bound_address, listen, tls_context
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.settings import Address, Settings
 from kvbus.gateway.users import User, Users

@@ -13,7 +13,7 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.api.scan import Scan, ScanPage
 from kvbus.core.keyspace import Keyspace
 from kvbus.gateway.clock import Clock
-from kvbus.gateway.context import Gateway
+from kvbus.gateway.listeners import Gateway
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.redis.connection import RedisConnection
 from kvbus.gateway.redis.scripts.pool import MAX_WORKERS

@@ -163,12 +163,6 @@ class AsyncLock(LockState):
 class AsyncSemaphore(SemaphoreState[AsyncLock], AsyncLock):
     """A distributed semaphore that tasks can share. Its methods are those of :class:`AsyncLock`."""
 
-    def __init__(
-        self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], Awaitable[None]]
-    ) -> None:
-        self._perform = perform
-        super().__init__(caller, settings)
-
     async def acquire(self) -> bool:
         """Wait for a further permit."""
         await (permit := self._permit_to_acquire()).acquire()

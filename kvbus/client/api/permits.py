@@ -8,11 +8,12 @@ permit may release that of another one.
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from threading import RLock
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from kvbus.client.api.lease import LockSettings, LockState
-from kvbus.client.api.procedures import Caller
+from kvbus.client.api.procedures import Caller, Procedure
 
 Permit = TypeVar("Permit", bound=LockState)
 
@@ -29,8 +30,9 @@ class _Entry(NamedTuple, Generic[Permit]):
 class SemaphoreState(LockState, Generic[Permit]):
     """The part of the semaphores that performs no I/O."""
 
-    def __init__(self, caller: Caller, settings: LockSettings) -> None:
+    def __init__(self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], Any]) -> None:
         LockState.__init__(self, caller, settings)
+        self._perform = perform
         self._entries: list[_Entry[Permit]] = []
         self._entries_lock = RLock()
         # The token and the loss of a permit can still be read after its release.

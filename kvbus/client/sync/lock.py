@@ -138,10 +138,6 @@ class Lock(LockState):
 class Semaphore(SemaphoreState[Lock], Lock):
     """A distributed semaphore that threads can share. Its methods are those of :class:`Lock`."""
 
-    def __init__(self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], None]) -> None:
-        self._perform = perform
-        super().__init__(caller, settings)
-
     def acquire(self) -> bool:
         """Wait for a further permit."""
         (permit := self._permit_to_acquire()).acquire()

@@ -11,7 +11,6 @@ from prometheus_client import generate_latest
 from starlette.responses import JSONResponse, Response
 
 from kvbus import __version__
-from kvbus.gateway.context import Gateway
 from kvbus.gateway.http import keys
 from kvbus.gateway.http.access import authenticate
 from kvbus.gateway.http.app import App
@@ -20,6 +19,7 @@ from kvbus.gateway.http.listing import LIST
 from kvbus.gateway.http.openapi import describe
 from kvbus.gateway.http.status import STATUS
 from kvbus.gateway.http.watches import Watches
+from kvbus.gateway.listeners import Gateway
 
 _DESCRIPTION_PATH = "/v1/openapi.json"
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -7,8 +7,7 @@ import socket
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
-from kvbus.gateway.context import Gateway
-from kvbus.gateway.listeners import BACKLOG
+from kvbus.gateway.listeners import BACKLOG, Gateway
 from kvbus.gateway.redis.connection import RedisConnection
 from kvbus.gateway.redis.service import Service
 

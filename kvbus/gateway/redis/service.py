@@ -10,9 +10,8 @@ from typing import NamedTuple
 import structlog
 
 from kvbus.gateway.clock import SYSTEM_CLOCK, Clock
-from kvbus.gateway.context import Gateway
-from kvbus.gateway.redis.refusals import RefusalLog
-from kvbus.gateway.redis.requests.store import Store
+from kvbus.gateway.listeners import Gateway
+from kvbus.gateway.redis.requests.store import RefusalLog, Store
 from kvbus.gateway.redis.scans import Scans
 from kvbus.gateway.redis.scheduler import Scheduler
 from kvbus.gateway.redis.scripts.cache import ScriptCache

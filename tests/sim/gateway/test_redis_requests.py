@@ -3,8 +3,7 @@
 import pytest
 
 from kvbus.errors import RequestTimeout
-from kvbus.gateway.redis.refusals import RefusalLog
-from kvbus.gateway.redis.requests.store import Store
+from kvbus.gateway.redis.requests.store import RefusalLog, Store
 from kvbus.gateway.redis.view import Entry
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK, Fails

@@ -10,9 +10,9 @@ import pytest
 
 from kvbus.gateway.redis import evaluation
 from kvbus.gateway.redis.commands import sets as set_commands
-from kvbus.gateway.redis.refusals import RefusalLog
 from kvbus.gateway.redis.replies import encode_in_steps
 from kvbus.gateway.redis.requests import store
+from kvbus.gateway.redis.requests.store import RefusalLog
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
 
 

@@ -74,7 +74,7 @@ def test_replica_sets_have_separate_frames_while_any_owner_is_down():
 
 def test_local_replicas_are_preferred():
     near = frozenset(NODES[::3])
-    assert set(Coordinators(RoutingTable.from_reply(reply()), near, 5).addresses) == near
+    assert set(Coordinators(RoutingTable.from_reply(reply()), near, 5).of_group.values()) == near
 
 
 @pytest.mark.parametrize("place", [place_grouped, place_copysets])

@@ -11,11 +11,10 @@ import pytest
 from starlette.responses import Response
 from structlog.testing import capture_logs
 
-from kvbus.gateway.context import Gateway
 from kvbus.gateway.http.app import App
 from kvbus.gateway.http.connection import serving
 from kvbus.gateway.http.operation import Operation
-from kvbus.gateway.listeners import bound_address, listen
+from kvbus.gateway.listeners import Gateway, bound_address, listen
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.redis.listener import serve_redis
 from kvbus.gateway.redis.service import Service
