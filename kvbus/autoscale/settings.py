@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import fields
 from difflib import get_close_matches
 from typing import Annotated, Literal
 
@@ -86,15 +87,7 @@ class AutoscaleSettings(Section):
     @property
     def rules(self) -> Rules:
         """The parameters for the scaling policy."""
-        return Rules(
-            min=self.min,
-            max=self.max,
-            target=self.target,
-            disk_target=self.disk_target,
-            out_after=self.out_after,
-            in_after=self.in_after,
-            pause=self.pause,
-        )
+        return Rules(**self.model_dump(include={each.name for each in fields(Rules)}))
 
 
 def autoscale_settings(file: Mapping[str, object], options: Mapping[str, object]) -> AutoscaleSettings:

@@ -87,7 +87,6 @@ class Manifest:
 
     @property
     def name(self) -> str:
-        """The backup's name."""
         return backup_name(self.taken_at_ms)
 
     @property

@@ -210,8 +210,7 @@ class Restore:
                         f"{target.source} has siblings, which the typed keyspace {target.name} cannot keep; restore it "
                         "with --into NAME"
                     )
-                settings = survey.keyspaces.get(target.name, {}).get("settings", {})
-                if settings.get("conflicts") == "newest" and len(dict(rows)) < len(rows):
+                if existing.get("settings", {}).get("conflicts") == "newest" and len(dict(rows)) < len(rows):
                     raise BadRequest(
                         f"{target.source} has siblings, which {target.name} would not keep; run kvbus keyspace set "
                         f"{target.name} --conflicts siblings"

@@ -84,7 +84,6 @@ def fail_if_degraded(is_degraded: bool, consequence: str) -> None:
 
 
 def print_stderr(text: str) -> None:
-    """Print a line on standard error."""
     typer.echo(escape_controls(text), err=True)
 
 
@@ -102,7 +101,6 @@ def print_result(output: Output, value: object, text: str) -> None:
 
 
 def size_text(size_bytes: int) -> str:
-    """Return a size for display."""
     from rich.filesize import decimal
 
     return decimal(size_bytes)

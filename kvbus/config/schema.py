@@ -1,7 +1,8 @@
 """The schema of the configuration file, and the error messages for invalid keys.
 
 A key comes from the TOML file or from the environment variable ``KVBUS_SECTION__KEY``, which takes precedence. A
-variable's value uses TOML syntax, except that text needs no quotes. An error names the source of the invalid value.
+variable's value uses TOML syntax, except that text needs no quotes. The readers raise ``ConfigError`` for an unusable
+file, and for an unknown, missing or invalid key. The message names the key and its source.
 
 pydantic-settings is not used, because it ignores unknown sections in the environment, cannot report the source of an
 invalid value, and would add 0.3 s to every start. Source: docs/reference/configuration.md.
@@ -279,11 +280,7 @@ class Origin(NamedTuple):
 
 
 def read_settings(path: Path, environ: Mapping[str, str]) -> tuple[Settings, Origin]:
-    """Read the file at ``path``, apply the ``KVBUS_SECTION__KEY`` overrides and validate each key individually.
-
-    Raises:
-        ConfigError: The file cannot be read, or a key is unknown, missing or invalid. The message names the key.
-    """
+    """Read the file at ``path``, apply the ``KVBUS_SECTION__KEY`` overrides and validate each key individually."""
     tables = read_toml(path)
     if tables.get("keyspaces", {}) == {}:
         # Keyspaces from the environment are added to the implicit default keyspace and do not replace it.
@@ -296,11 +293,7 @@ def read_settings(path: Path, environ: Mapping[str, str]) -> tuple[Settings, Ori
 
 
 def read_keyspaces(path: Path) -> dict[str, KeyspaceSection]:
-    """Read only the ``[keyspaces]`` of the file at ``path``. Other sections may be absent, but not misspelt.
-
-    Raises:
-        ConfigError: The file cannot be read, or a key is unknown or invalid. The message names the key.
-    """
+    """Read only the ``[keyspaces]`` of the file at ``path``. Other sections may be absent, but not misspelt."""
     tables = {
         key: each for key, each in read_toml(path).items() if key not in Settings.model_fields or key == "keyspaces"
     }
@@ -308,11 +301,7 @@ def read_keyspaces(path: Path) -> dict[str, KeyspaceSection]:
 
 
 def keyspaces_in(tables: Mapping[str, object], path: Path) -> dict[str, KeyspaceSection]:
-    """Validate the ``[keyspaces]`` among ``tables``. An error names ``path`` as their source.
-
-    Raises:
-        ConfigError: A key is unknown or invalid. The message names the key.
-    """
+    """Validate the ``[keyspaces]`` among ``tables``. An error names ``path`` as their source."""
     try:
         return Settings.model_validate({**tables, "node": {"name": "any", "data_dir": "any"}}).keyspaces
     except ValidationError as error:
@@ -320,11 +309,6 @@ def keyspaces_in(tables: Mapping[str, object], path: Path) -> dict[str, Keyspace
 
 
 def read_toml(path: Path) -> dict[str, object]:
-    """Parse a TOML file.
-
-    Raises:
-        ConfigError: The file is missing, unreadable or not valid TOML. The message gives the location.
-    """
     try:
         return _parse_toml(settings_text(path))
     except FileNotFoundError:

@@ -7,6 +7,7 @@
 - ``NAME.key`` contains a client's credentials: the cluster's public key ``server``, and the client's own ``public`` and
   ``secret`` keys.
 
+The readers raise ``ConfigError`` if a file cannot be used, and the message says how to fix it.
 Source: docs/operations/security.md.
 """
 
@@ -56,21 +57,13 @@ class ClientKey(NamedTuple):
 
 
 def cluster_keys(folder: Path) -> tuple[KeyPair, ...]:
-    """Read the cluster's key pairs. The active pair is first.
-
-    Raises:
-        ConfigError: The file cannot be used. The message says how to fix it.
-    """
+    """Read the cluster's key pairs. The active pair is first."""
     path = folder / CLUSTER_FILE
     return tuple(_pair(path, secret) for secret in _keys(path, read_secret(path), "secret"))
 
 
 def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
-    """Read the file ``name``, and return a mapping from each client's public key to its permissions.
-
-    Raises:
-        ConfigError: The file cannot be used. The message says how to fix it.
-    """
+    """Read the file ``name``, and return a mapping from each client's public key to its permissions."""
     path = folder / name
     grants: dict[bytes, Grant] = {}
     for client, table in read_table(path).items():
@@ -90,11 +83,7 @@ def client_grants(folder: Path, name: str = CLIENTS_FILE) -> dict[bytes, Grant]:
 
 
 def client_key(path: Path) -> ClientKey:
-    """Read a client's credentials file.
-
-    Raises:
-        ConfigError: The file cannot be used. The message says how to fix it.
-    """
+    """Read a client's credentials file."""
     return _client_key(path, read_secret(path))
 
 
@@ -147,9 +136,6 @@ def read_table(path: Path) -> Mapping[str, object]:
     """Read a TOML file.
 
     This function does not use the configuration loader, because clients would then have to import pydantic.
-
-    Raises:
-        ConfigError: The file cannot be read or parsed.
     """
     import tomllib
 
@@ -183,11 +169,7 @@ def _grant(path: Path, name: str, table: Mapping[str, object]) -> Grant:
 
 
 def read_secret(path: Path) -> Mapping[str, object]:
-    """Read a TOML file that contains a secret.
-
-    Raises:
-        ConfigError: The file cannot be read or parsed, or other users can read it.
-    """
+    """Read a TOML file that contains a secret. Refuse it if other users can read it."""
     table = read_table(path)
     if not hasattr(os, "geteuid"):
         # Windows has access control lists, and reports every file as readable by all.

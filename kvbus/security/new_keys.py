@@ -1,4 +1,7 @@
-"""Generation of credentials files, and key rotation. During a rotation, the old and new keys are both accepted."""
+"""Generation of credentials files, and key rotation. During a rotation, the old and new keys are both accepted.
+
+The functions raise ``ConfigError`` for an unknown client or an unusable file, and ``OSError`` if a write fails.
+"""
 
 from __future__ import annotations
 
@@ -84,12 +87,7 @@ def add_client(folder: Path, name: str, role: str, keyspaces: Sequence[str]) -> 
 
 
 def replace_client_key(folder: Path, name: str) -> Path:
-    """Generate a new key for a client and return its credentials file. The old key is valid until it is dropped.
-
-    Raises:
-        ConfigError: The client does not exist.
-        OSError: A file cannot be written.
-    """
+    """Generate a new key for a client and return its credentials file. The old key is valid until it is dropped."""
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     pair, text = _new_pair(), _text(clients)
     before, after = f'"{keys[0]}"', f'"{pair.public.decode()}", "{keys[0]}"'
@@ -98,12 +96,7 @@ def replace_client_key(folder: Path, name: str) -> Path:
 
 
 def drop_old_client_keys(folder: Path, name: str) -> int:
-    """Revoke all of a client's keys except the newest, and return the number of revoked keys.
-
-    Raises:
-        ConfigError: The client does not exist.
-        OSError: ``clients.toml`` cannot be written.
-    """
+    """Revoke all of a client's keys except the newest, and return the number of revoked keys."""
     clients, keys = folder / CLIENTS_FILE, _keys_of(folder, name)
     text = _text(clients)
     for key in keys[1:]:
@@ -113,22 +106,12 @@ def drop_old_client_keys(folder: Path, name: str) -> int:
 
 
 def replace_cluster_key(folder: Path) -> None:
-    """Generate a new cluster key. The old key is valid until it is dropped.
-
-    Raises:
-        ConfigError: A file cannot be read.
-        OSError: A file cannot be written.
-    """
+    """Generate a new cluster key. The old key is valid until it is dropped."""
     _write_cluster(folder, [_new_pair(), *cluster_keys(folder)])
 
 
 def drop_old_cluster_keys(folder: Path) -> int:
-    """Revoke all cluster keys except the newest, and return the number of revoked keys.
-
-    Raises:
-        ConfigError: A file cannot be read.
-        OSError: A file cannot be written.
-    """
+    """Revoke all cluster keys except the newest, and return the number of revoked keys."""
     pairs = cluster_keys(folder)
     _write_cluster(folder, pairs[:1])
     return len(pairs) - 1

@@ -16,20 +16,15 @@ def true_time_ms(timeline: Timeline) -> int:
 class NodeClock:
     """The monotonic clock and the wall clock of one node.
 
-    Args:
-        timeline: The virtual time of the simulation.
-        begins_at: The reading of the monotonic clock at the start of the simulation, in seconds.
-
     Attributes:
         rate: The number of clock seconds per virtual second. :meth:`run_at` changes it.
     """
 
-    def __init__(self, timeline: Timeline, begins_at: float = 0.0) -> None:
+    def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._since = 0.0
-        self._reading = begins_at
+        self._since = self._reading = 0.0
         self.rate = 1.0
-        self._wall_ahead_ms = WALL_EPOCH_MS - begins_at * 1000
+        self._wall_ahead_ms = float(WALL_EPOCH_MS)
 
     def monotonic(self) -> float:
         """Return the monotonic clock, in seconds."""

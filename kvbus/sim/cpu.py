@@ -35,7 +35,10 @@ def step_seconds(tick: Tick, out: Effects, requests: int) -> float:
 
 
 class MeteredEngine:
-    """A proxy for an engine with a time index. It adds up the cost of the records that a node reads and writes."""
+    """A proxy for an engine with a time index. It adds up the cost of the records that a node reads and writes.
+
+    An iterator charges only the records that its caller consumes, and a search those that it examines.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._index = engine, cast("IndexingEngine", engine)
@@ -50,12 +53,10 @@ class MeteredEngine:
         return seconds
 
     def get(self, key: bytes) -> bytes | None:
-        """Charge one read."""
         self._seconds += _READ_SECONDS
         return self._engine.get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Charge one read per key."""
         self._seconds += len(keys) * _READ_SECONDS
         return self._engine.multi_get(keys)
 
@@ -66,39 +67,31 @@ class MeteredEngine:
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Charge one write per key."""
         self._seconds += len(keys) * _WRITE_SECONDS
         return self._engine.apply(keys, records, encoded, previous)
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Charge one write per key."""
         self._seconds += len(keys) * _WRITE_SECONDS
         return self._engine.purge(keys)
 
     def scan(self, start: bytes, end: bytes) -> _Pairs:
-        """Charge each record that the caller consumes."""
         return self._charge_pairs(self._engine.scan(start, end))
 
     def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> _Pairs:
-        """Charge each record that the caller consumes."""
         return self._charge_pairs(iterate(self._engine, start, end, reverse=reverse))
 
     def iterate_chunks(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
-        """Charge each record of the chunks that the caller consumes."""
         for chunk in iterate_chunks(self._engine, start, end, reverse=reverse):
             self._seconds += len(chunk[0]) * _SCAN_SECONDS
             yield chunk
 
     def iterate_unindexed(self, start: bytes, end: bytes) -> _Pairs:
-        """Charge each record that the caller consumes."""
         return self._charge_pairs(self._index.iterate_unindexed(start, end))
 
     def search_dead(self, start: bytes, until_ms: float, times: RecordTimes) -> list[Search]:
-        """Charge each record that the searches examine."""
         return list(map(self._charge_search, self._index.search_dead(start, until_ms, times)))
 
     def search_written(self, start: bytes, end: bytes, since_ms: float, times: RecordTimes) -> list[Search]:
-        """Charge each record that the searches examine."""
         return list(map(self._charge_search, self._index.search_written(start, end, since_ms, times)))
 
     def _charge_pairs(self, pairs: _Pairs) -> _Pairs:

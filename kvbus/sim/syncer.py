@@ -28,7 +28,6 @@ class VirtualSyncer:
         return self._sync is not None
 
     def begin(self, sync: Callable[[], None]) -> None:
-        """Start ``sync``."""
         assert self._sync is None, "only one fsync is in flight"
         self._sync = sync
         self._schedule(partial(self._end, self._number))

@@ -21,22 +21,12 @@ class Timeline:
         self._sequence_number = 0
 
     def at(self, instant: float, act: Act) -> None:
-        """Schedule a callback.
-
-        Args:
-            instant: The virtual time at which to run it, in seconds. A time in the past is treated as now.
-            act: The callback.
-        """
+        """Schedule ``act`` for the virtual time ``instant``. A time in the past is treated as now."""
         self._sequence_number += 1
         heapq.heappush(self._events, (instant if instant >= self.now else self.now, self._sequence_number, act))
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> None:
-        """Advance virtual time and run the events that become due.
-
-        Args:
-            seconds: The maximum time to advance.
-            until: A predicate that is evaluated before each event. The run stops as soon as it is true.
-        """
+        """Run the events of the next ``seconds``. ``until`` is evaluated before each one, and stops the run if true."""
         end, events, pop = self.now + seconds, self._events, heapq.heappop
         while until is None or not until():
             if not events or events[0][0] > end:
@@ -46,12 +36,7 @@ class Timeline:
             act()
 
     def poll(self, seconds: float, is_done: Callable[[], bool]) -> bool:
-        """Advance virtual time until a costly predicate is true, and return whether it became true.
-
-        Args:
-            seconds: The maximum time to advance.
-            is_done: The predicate, which is evaluated after every half second.
-        """
+        """Evaluate a costly predicate after every half second, and return whether it is true within ``seconds``."""
         end = self.now + seconds
         while self.now < end:
             self.run(_POLL_SECONDS)

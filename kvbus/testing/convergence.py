@@ -107,7 +107,6 @@ def _unanswered_reads(key: str, nodes: FinalReads) -> list[str]:
 
 
 def _group_by_digest(replicas: Iterable[tuple[str, Digest]]) -> list[list[str]]:
-    """Group the nodes by digest."""
     groups: dict[Digest, list[str]] = {}
     for node, digest in replicas:
         groups.setdefault(digest, []).append(node)

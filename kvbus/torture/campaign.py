@@ -82,7 +82,7 @@ def run_campaign(
         for seed in waiting:
             if not should_continue():
                 return
-            yield row_of(run_plan(campaign.plan(seed)))
+            yield _run(campaign.plan(seed))
         return
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=_prepare_worker) as pool:
         in_flight: set[Future[Row]] = set()
@@ -160,7 +160,6 @@ class Journal:
                 file.write("\n")
 
     def add(self, row: Row) -> None:
-        """Append one seed's result."""
         self._write(row)
 
     def _load_line(self, number: int, line: str) -> None:

@@ -60,7 +60,6 @@ _EXPECTED_ERRORS = ("timeout", "no_quorum", "unreachable", "read_only", "shuttin
 
 
 def draw_overload_plan(seed: int, *, mode: str, nodes: int, seconds: float) -> Plan:
-    """Return the overload plan that belongs to ``seed``."""
     rng = Random(f"overload {seed} {mode} {nodes}")
     node = {"node": f"n{rng.randint(1, nodes)}"}
     down_at, up_at = sorted(rounded(rng.uniform(0.0, seconds * _FAULT_SHARE)) for _ in range(2))
@@ -99,7 +98,6 @@ class OverloadScenario:
         self._digests: dict[str, dict[int, str]] = {}
 
     def history(self) -> History:
-        """Return the recorded operations."""
         return self._recorder.history()
 
     def run(self) -> None:
@@ -146,7 +144,6 @@ class OverloadScenario:
         self._read_all_keys()
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Run the checkers."""
         history = self.history()
         operations = history.operations
         removed = {each.key for each in operations if each.op == "remove"}

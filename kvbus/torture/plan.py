@@ -16,7 +16,6 @@ from kvbus.core.faults.partition_spec import parse_directions, parse_partition
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.quorum import LEVELS
 from kvbus.errors import ConfigError
-from kvbus.torture.aliases import canonical
 
 PLAN_FORMAT = 1
 SWARM = "swarm"
@@ -143,6 +142,35 @@ FAULT_FIELDS: Mapping[str, Mapping[str, type]] = {
 """The fault kinds and their parameters, apart from the time. Source: PLANS.md."""
 REMOVALS = ("leave", "cancel_leave", "force_remove")
 """The fault kinds whose ``node`` may be a comma-separated list."""
+ALIASES: Mapping[str, str] = {
+    # Themes
+    "lines": "lossy network",
+    "disks and cuts": "disks and partitions",
+    "blackouts": "power failures",
+    "workers": "compactions",
+    "swizzle": "staggered restarts",
+    "storm": "mixed",
+    "moves": "rebalancing",
+    "moves and crashes": "rebalancing and crashes",
+    "moves and cuts": "rebalancing and partitions",
+    "moves and lost disks": "rebalancing and lost disks",
+    "moves and disks": "rebalancing and disks",
+    "sites": "dc outages",
+    "sites and crashes": "dc outages and crashes",
+    "lost disk": "lost disks and crashes",
+    # Fault kinds
+    "rule": "degrade_links",
+    "clog": "hold_messages",
+    "fall_in_commit": "crash_in_commit",
+    "run_clock": "set_clock_rate",
+    "break_disk": "fail_fsync",
+    "empty_disk": "repair_disk",
+    "weigh": "set_weight",
+    # Fault parameters
+    "ways": "directions",
+    "overtake": "reorder",
+}
+"""The aliases that saved plans and ``--theme`` may contain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +265,6 @@ class Plan:
         return dict(zip(self.names(), cycle(_MIXED_TIMEOUTS_MS), strict=False)) if self.mixed_timeouts else {}
 
     def to_json(self) -> str:
-        """Return the plan as a JSON document."""
         omitted = ("faults",) if self.theme in SWARM_THEMES else ("faults", *_SWARM_FIELDS)
         plain = {name: value for name, value in asdict(self).items() if name not in omitted}
         plain["faults"] = [fault.as_map() for fault in self.faults]
@@ -249,6 +276,11 @@ def two_sites(nodes: int, mode: str) -> Sites:
     witnesses = {"north": WITNESS} if mode == "cp" else {}
     holders = nodes - len(witnesses)
     return Sites.of({"east": holders // 2, "west": holders - holders // 2, **witnesses})
+
+
+def canonical(name: str) -> str:
+    """Return the name that an alias stands for. Any other name is returned unchanged."""
+    return ALIASES.get(name, name)
 
 
 def read_plan(text: str) -> Plan:

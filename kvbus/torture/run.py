@@ -5,11 +5,13 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.ports.mode import Limits
 from kvbus.sim.world import STORAGE, World
 from kvbus.testing.history import History
+from kvbus.testing.history_file import write_history
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.liveness.scenario import LivenessScenario
@@ -76,6 +78,30 @@ def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: Non
         plan=plan, verdicts=verdicts, trace_hash=world.trace.hexdigest(), virtual_seconds=world.timeline.now,
         operations=len(history.operations), history=history,
     )  # fmt: skip
+
+
+def run_and_save(plan: Plan, folder: Path | None) -> tuple[Result, list[Path]]:
+    """Run a plan, and write ``plan.json``, ``history.jsonl`` and ``story.txt`` to ``folder`` unless it is None.
+
+    The directory is created if necessary.
+
+    Raises:
+        OSError: A file cannot be written.
+    """
+    worlds: list[World] = []
+    result = run_plan(plan, watch=worlds.append)
+    if folder is None:
+        return result, []
+    folder.mkdir(parents=True, exist_ok=True)
+    files = [folder / name for name in ("plan.json", "history.jsonl", "story.txt")]
+    files[0].write_text(plan.to_json() + "\n", encoding="utf-8")
+    write_history(result.history, files[1])
+    lines = [
+        f"{at:10.6f}  {name:<8} {event} {' '.join(f'{key}={value}' for key, value in fields.items())}".rstrip()
+        for at, name, event, fields in worlds[0].trace.events
+    ]
+    files[2].write_text("\n".join(lines) + "\n", encoding="utf-8")
+    return result, files
 
 
 def _scenario(plan: Plan, world: World) -> SwarmScenario | LivenessScenario | OverloadScenario:

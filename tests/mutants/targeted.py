@@ -10,8 +10,7 @@ from kvbus.core import commit_waiters, quorum
 from kvbus.core.tick import Effects
 from kvbus.core.types import Lsn, NodeIndex
 from kvbus.identity.node_file import IdentityFile, NodeIdentity
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryFile
+from kvbus.sim.disk import MemoryDisk, MemoryFile
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.batch import Batch
 from kvbus_modes.ap.coordinator import write_batch

@@ -55,7 +55,6 @@ def _describe(connection: ClusterConnection, step: Step, keeps_newest: bool) -> 
 
 
 def confirm_plan() -> None:
-    """Ask whether to apply the plan that has been shown."""
     confirm("Apply this plan?", "apply the plan")
 
 

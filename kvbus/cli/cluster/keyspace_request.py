@@ -10,5 +10,4 @@ DEADLINE_MS = 15_000
 
 
 def set_keyspace(connection: ClusterConnection, name: str, settings: Mapping[str, object]) -> None:
-    """Add a keyspace or change its settings."""
     connection.client.admin("keyspace", {"name": name, **settings}, deadline_ms=DEADLINE_MS)

@@ -31,12 +31,10 @@ from kvbus.errors import ConfigError
 from kvbus.plugins import mode_name, mode_plugin
 from kvbus.system.child_process import exclude_cwd_from_child_imports
 from kvbus.system.shell_quoting import shell_word
-from kvbus.torture.aliases import canonical
-from kvbus.torture.artifacts import run_and_save
 from kvbus.torture.campaign import Campaign, Journal, Row, parse_seeds, prepare, row_of, run_campaign
 from kvbus.torture.nemesis import ONLY_CP, THEMES
-from kvbus.torture.plan import OVERLOAD, SWARM_THEMES, Plan, read_plan
-from kvbus.torture.run import Result, run_plan
+from kvbus.torture.plan import OVERLOAD, SWARM_THEMES, Plan, canonical, read_plan
+from kvbus.torture.run import Result, run_and_save, run_plan
 from kvbus.torture.shrink import fails_checker, shrink
 
 _SEEDS = "1-20"

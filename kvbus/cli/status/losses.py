@@ -67,7 +67,6 @@ class ClusterLosses(NamedTuple):
         )
 
     def as_map(self) -> dict[str, object]:
-        """Return the JSON form."""
         return {
             "partitions": self.partitions,
             "lost": self.lost,

@@ -38,7 +38,6 @@ class StatsWindow:
             self._samples.popleft()
 
     def mark_unreachable(self) -> None:
-        """Record that the node did not respond."""
         self.is_known = True
         self._samples.clear()
 

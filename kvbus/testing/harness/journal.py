@@ -68,7 +68,6 @@ class Journal:
         return Line(next(self._numbers), self._clock(), tag, text)
 
     def note(self, tag: str, text: str) -> None:
-        """Add a line."""
         self._lines[tag].append(self.line(tag, text))
         self.has_faulted_call |= tag == FAULT and bool(self._in_flight)
 

@@ -41,7 +41,6 @@ class AvailabilityRecorder(Recorder):
 
     @property
     def in_flight_count(self) -> int:
-        """The number of operations in flight."""
         return len(self._in_flight)
 
     def begin(self, at: float, client: int, op: Kind, key: str, **request: Unpack[RequestFields]) -> int:

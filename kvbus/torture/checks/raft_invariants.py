@@ -113,7 +113,6 @@ class RaftInvariants:
         self._world.timeline.at(self._world.timeline.now + _POLL_SECONDS, self._poll)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Return the verdicts of both invariants."""
         success = "every replica has the entries that it acknowledged"
         return (
             verdict_of("leaders", self._duplicate_leaders, "no term had two leaders", len(self._leaders)),

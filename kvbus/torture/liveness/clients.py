@@ -53,7 +53,6 @@ class Attempt(NamedTuple):
     node: str = ""
 
     def describe(self) -> str:
-        """Return the attempt and its result as text."""
         result = self.error or f"it took {self.end - self.start:.3f} s"
         route = f" through {self.node}" if self.node else ""
         return f"{self.keyspace}/{self.key.decode()}: {self.op}{route} at {self.start:.3f} s: {result}"

@@ -55,7 +55,6 @@ class LivenessScenario:
         return self._clients.recorder.history()
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Return the results of the checks."""
         started = invariants.started(self._world, self._operator.injector)
         return (started, *self._verdicts)
 

@@ -56,10 +56,10 @@ class Drill:
         lost = self._rng.sample(members, min(len(members) - 1, len(members) // 2 + 1))
         survivors = [name for name in members if name not in lost]
         try:
-            self._back_up(world, self._driver, keep=1)
-            self._back_up(world, self._driver, keep=1, keyspaces=[DEFAULT_KEYSPACE])
+            self._back_up(world, self._driver)
+            self._back_up(world, self._driver, keyspaces=[DEFAULT_KEYSPACE])
             self._lose(lost, survivors)
-            salvage = self._back_up(world, self._driver, keep=1, allows_stale=True)
+            salvage = self._back_up(world, self._driver, allows_stale=True)
             return self._salvage_violation(salvage, lost) or self._restore(salvage)
         except ClientError as error:
             return f"the drill without {', '.join(lost)} failed: {error}"
@@ -119,7 +119,7 @@ class Drill:
         clock.jump_ms(salvage.taken_at_ms + _RESTORE_DELAY_MS - clock.wall_ms())
         world.timeline.run(_SETTLE_SECONDS)
         driver = SimulatedDriver(world, self._rng)
-        scheduled_backup = partial(self._back_up, world, driver, keep=1, cluster="replacement")
+        scheduled_backup = partial(self._back_up, world, driver, cluster="replacement")
         scheduled_backup()
         survey: Survey = _result(world, partial(driver.run, survey_members()))
         # The feed workload has a shorter retention than a command can set.
@@ -150,14 +150,13 @@ class Drill:
         world: World,
         driver: SimulatedDriver,
         *,
-        keep: int,
         keyspaces: Sequence[str] = (),
         allows_stale: bool = False,
         cluster: str = "original",
         is_restoring: bool = False,
     ) -> Manifest:
         options = BackupOptions(run_id=self._rng.randbytes(8), keyspaces=keyspaces, allows_stale=allows_stale)
-        start = partial(self._location.back_up, driver, options, keep=keep, cluster=cluster, is_restoring=is_restoring)
+        start = partial(self._location.back_up, driver, options, keep=1, cluster=cluster, is_restoring=is_restoring)
         return cast("Manifest", _result(world, start))
 
 

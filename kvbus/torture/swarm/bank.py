@@ -68,7 +68,6 @@ class Bank:
                 self._send(self._session.choose_member(), {"get": chunk}, partial(self._on_final_read, chunk))
 
     def verdict(self) -> Verdict:
-        """Check the history."""
         verdict = check_bank([each for tag in _TAGS for each in self._transfers[tag]], self._audits, self._final)
         return replace(verdict, ok=False, reason=self._unexpected[0]) if self._unexpected else verdict
 

@@ -44,7 +44,6 @@ They use a separate random generator, so that they do not change the rest of a s
 
 
 def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
-    """Return the swarm plan that belongs to ``seed``."""
     rng = Random(f"swarm {seed}")
     nodes, partitions = rng.choice(_SIZES), rng.choice((2, 4, 4, 8))
     layout = _layout(rng, nodes)
@@ -361,7 +360,6 @@ class SwarmNemesis(Nemesis):
             yield from self._command(rounded(at + self._rng.choice((0.0, 0.0, 0.5, 2.0))), "join", node=name)
 
     def weights(self) -> Iterator[Fault]:
-        """Change the weights of nodes."""
         rng = self._rng
         for at in self._some_instants(4):
             yield from self._command(at, "set_weight", node=rng.choice(self._names), weight=rng.choice((0.2, 1.0, 5.0)))
@@ -390,7 +388,6 @@ class SwarmNemesis(Nemesis):
             at = rounded(at + rng.choice((0.05, 0.5, 1.2, 2.5)))
 
     def raised_replicas(self) -> Iterator[Fault]:
-        """Raise the replication factor."""
         for at in self._some_instants(2):
             yield from self._command(at, "raise_replicas", by=self._rng.choice((1, 2)))
 

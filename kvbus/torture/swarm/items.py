@@ -90,7 +90,6 @@ class Items:
             self._session.send_batch(node, fields, [partial(self._on_write, number) for number in numbers])
 
     def run_random_operation(self) -> None:
-        """Start one random operation."""
         self._rng.choice(self._actions)()
 
     def read_directly(self, rng: Random, end: float, *, has_majority_reads: bool) -> Script:

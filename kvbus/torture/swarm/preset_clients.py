@@ -67,7 +67,6 @@ class PresetClients(ABC):
         """Read all keys with a scan, and wait for the result."""
 
     def verdicts(self) -> list[Verdict]:
-        """Run the checkers."""
         history = self.recorder.history()
         reads = invariants.final_reads(history.operations)
         return [*self._check_history(history), self.recorder.verdict(), reads, *self._state_verdicts]

@@ -8,6 +8,7 @@ If one lags, the operator holds back all further faults until the node has learn
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import NamedTuple, cast
@@ -40,39 +41,37 @@ class _Image(NamedTuple):
     had_met_all_members: bool
 
 
+@dataclass(eq=False)
 class Rollback:
     """One ``roll_back`` fault.
 
-    Args:
+    Attributes:
         is_managed: Returns whether a name belongs to a member that the operator may stop and start.
         start_damaged: Starts a node, with an empty data directory if its own cannot be opened.
     """
 
-    def __init__(
-        self,
-        world: World,
-        injector: FaultInjector,
-        losses: Losses,
-        params: Mapping[str, object],
-        is_managed: Callable[[str], bool],
-        start_damaged: Callable[[str], None],
-    ) -> None:
-        self._world, self._injector, self._losses, self._params = world, injector, losses, params
-        self._is_managed, self._start_damaged = is_managed, start_damaged
-        self._name = str(params["node"])
-        self._process = world.processes[self._name]
-        self._rng = Random(f"rollback {self._name} {world.timeline.now}")
+    world: World
+    injector: FaultInjector
+    losses: Losses
+    params: Mapping[str, object]
+    is_managed: Callable[[str], bool]
+    start_damaged: Callable[[str], None]
+
+    def __post_init__(self) -> None:
+        self._name = str(self.params["node"])
+        self._process = self.world.processes[self._name]
+        self._rng = Random(f"rollback {self._name} {self.world.timeline.now}")
 
     def steps(self) -> Steps:
         """Take the image, let the node move on, and restore the image. Stop early if the node leaves the cluster."""
         for is_done in self._steps():
             yield is_done
-            if not self._is_managed(self._name) or self._world.processes[self._name] is not self._process:
+            if not self.is_managed(self._name) or self.world.processes[self._name] is not self._process:
                 return
 
     def _steps(self) -> Steps:
-        name, params = self._name, self._params
-        while not (self._process.is_up and self._losses.can_lose(name) and not self._losses.is_pending(name)):
+        name, params = self._name, self.params
+        while not (self._process.is_up and self.losses.can_lose(name) and not self.losses.is_pending(name)):
             yield False
         if params["stopped"]:
             yield from self._stop()
@@ -94,15 +93,15 @@ class Rollback:
             yield from self._sleep(SAVE_SECONDS)
         is_known_to_all = set(informed) == set(self._others())
         if is_known_to_all and params["peers"] == "isolated":
-            self._injector.apply(Fault(0.0, "partition", {"sides": name}))
+            self.injector.apply(Fault(0.0, "partition", {"sides": name}))
         elif is_known_to_all and params["peers"] == "down":
             self._apply("kill", absent)
         if not is_known_to_all:
-            self._losses.must_meet.add(self._name)
+            self.losses.must_meet.add(self._name)
         self._restore(image)
         if params["peers"] in ("isolated", "down"):
             yield from self._sleep(_APART_SECONDS)
-            self._injector.apply(Fault(0.0, "heal"))
+            self.injector.apply(Fault(0.0, "heal"))
         self._apply("start", absent)
 
     def _take_image(self) -> _Image:
@@ -117,56 +116,56 @@ class Rollback:
 
     def _informed_peers(self, image: _Image) -> list[str]:
         """Return the members that have seen the node beyond ``image``."""
-        peers = [(name, self._world.processes[name]) for name in self._others()]
+        peers = [(name, self.world.processes[name]) for name in self._others()]
         seen = {name: each.assembly.handshake.rollbacks.peers.get(self._name) for name, each in peers if each.is_up}
         return [
             name
             for name, position in seen.items()
             if position and (position.start_id not in image.start_ids or position.lsn > image.lsn)
-            if position.lsn > image.lsn or not self._params["log_only"]
+            if position.lsn > image.lsn or not self.params["log_only"]
         ]
 
     def _is_noticed(self, image: _Image, informed: list[str]) -> bool:
         """Return whether the cluster must notice and survive the rollback, given the peers that were ``informed``."""
         name, others = self._name, self._others()
-        if not self._losses.can_lose(name) or self._losses.is_pending(name):
+        if not self.losses.can_lose(name) or self.losses.is_pending(name):
             return False
-        if not any(self._world.topology.index[other] in image.members for other in others):
+        if not any(self.world.topology.index[other] in image.members for other in others):
             return False
         informed[:] = [peer for peer in self._informed_peers(image) if peer in informed]
-        return set(informed) == set(others) or any(self._injector.is_undisturbed(peer) for peer in informed)
+        return set(informed) == set(others) or any(self.injector.is_undisturbed(peer) for peer in informed)
 
     def _restore(self, image: _Image) -> None:
-        world, process = self._world, self._process
+        world, process = self.world, self._process
         highest_incarnation = process.directory.identity.incarnation
         world.kill(self._name)
-        self._injector.repair_machine(self._name)
+        self.injector.repair_machine(self._name)
         had_met_all_members = not process.directory.identity.unchecked_since_ms
-        if not (self._params["log_only"] and _cut_log(process.disk, image.disk)):
+        if not (self.params["log_only"] and _cut_log(process.disk, image.disk)):
             had_met_all_members = image.had_met_all_members
             image.disk.size_bytes = process.disk.size_bytes
             process.disk = image.disk
         world.log_event(self._name, "rolled back")
-        self._losses.add(self._name, partial(self._is_rebuilt, highest_incarnation))
-        self._losses.unaware.add(self._name)
-        self._losses.record_rollback(self._name, had_met_all_members=had_met_all_members)
-        self._start_damaged(self._name)
+        self.losses.add(self._name, partial(self._is_rebuilt, highest_incarnation))
+        self.losses.unaware.add(self._name)
+        self.losses.record_rollback(self._name, had_met_all_members=had_met_all_members)
+        self.start_damaged(self._name)
 
     def _is_rebuilt(self, highest_incarnation: int) -> bool:
-        world = self._world
+        world = self.world
         if not world.topology.member_mask >> self._process.index & 1:
             return not world.is_rebalancing()
         process: Process = world.processes[self._name]
-        if not (self._is_managed(self._name) and process.is_up and process.node.is_ready()):
+        if not (self.is_managed(self._name) and process.is_up and process.node.is_ready()):
             return False
         return process.assembly.handshake.rebuilt_in > highest_incarnation
 
     def _others(self) -> list[str]:
-        return [name for name in self._world.members() if name != self._name and self._is_managed(name)]
+        return [name for name in self.world.members() if name != self._name and self.is_managed(name)]
 
     def _apply(self, kind: str, name: str) -> None:
-        if self._is_managed(name):
-            self._injector.apply(Fault(0.0, kind, {"node": name}))
+        if self.is_managed(name):
+            self.injector.apply(Fault(0.0, kind, {"node": name}))
 
     def _stop(self) -> Steps:
         self._apply("stop", self._name)
@@ -174,8 +173,8 @@ class Rollback:
             yield False
 
     def _sleep(self, seconds: float) -> Steps:
-        end = self._world.timeline.now + seconds
-        while self._world.timeline.now < end:
+        end = self.world.timeline.now + seconds
+        while self.world.timeline.now < end:
             yield False
 
 

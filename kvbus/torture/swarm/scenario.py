@@ -127,9 +127,8 @@ class _Workload:
     def _run_random_operations(self, end: float) -> None:
         timeline = self._world.timeline
         if timeline.now < end:
-            (
-                self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items
-            ).run_random_operation()
+            workload = self.counters if self.counters is not None and self._rng.random() < 0.25 else self.items
+            workload.run_random_operation()
             timeline.at(timeline.now + self._rng.expovariate(self._rate), partial(self._run_random_operations, end))
 
 

@@ -30,7 +30,6 @@ class Session:
         return self._rng.choice(self._world.names)
 
     def choose_member(self) -> str:
-        """Return a random current member."""
         return self._rng.choice(self._world.members())
 
     def connection(self, node: str) -> PlainClient:

@@ -52,7 +52,6 @@ class Typed:
             self._send(self.session.choose_member(), operation)
 
     def verdict(self, losses: Losses) -> Verdict:
-        """Check the history."""
         is_ap = self.session.mode == "ap"
         for each in self._operations.history if is_ap else ():
             removes = each.kind in ("remove", "delete", "set")

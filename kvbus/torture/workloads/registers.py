@@ -6,6 +6,7 @@ The keys change every few seconds, which keeps the linearizability search for ea
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import cast
@@ -28,40 +29,33 @@ def register_key(seconds: float, number: int) -> str:
     return f"{int(seconds / _KEY_SECONDS)}-{number}"
 
 
+@dataclass(eq=False)
 class RegisterClient:
     """A client that uses one node. Its operations depend only on its own random generator and on the replies."""
 
-    def __init__(
-        self,
-        number: int,
-        node: str,
-        client: PlainClient,
-        rng: Random,
-        timeline: Timeline,
-        recorder: Recorder,
-        keys: int,
-        keyspace: str | None = None,
-    ) -> None:
-        self._options = {"deadline_ms": DEADLINE_MS, **({"ks": keyspace} if keyspace else {})}
-        self._number = number
-        self._node = node
-        self._client = client
-        self._rng = rng
-        self._timeline = timeline
-        self._recorder = recorder
-        self._keys = keys
+    number: int
+    node: str
+    client: PlainClient
+    rng: Random
+    timeline: Timeline
+    recorder: Recorder
+    keys: int
+    keyspace: str | None = None
+
+    def __post_init__(self) -> None:
+        self._options = {"deadline_ms": DEADLINE_MS, **({"ks": self.keyspace} if self.keyspace else {})}
         self._values = self._in_flight = 0
-        self._started_at = timeline.now
+        self._started_at = self.timeline.now
 
     def work(self, seconds: float, rate: float) -> None:
         """Issue about ``rate`` operations per second for ``seconds``, or fewer while replies are outstanding."""
-        self._started_at = self._timeline.now
+        self._started_at = self.timeline.now
         self._schedule_next(self._started_at + seconds, rate)
 
     def get(self, key: str, callback: Callable[[int], object] = lambda rev: None, *, final: bool = False) -> None:
         """Read a key. If the read succeeds, ``callback`` receives the revision."""
         number = self._begin("get", key, final=final)
-        self._send({"op": "get", "key": key.encode()}, partial(self._on_read, number, callback))
+        self._send({"op": "get", "key": key.encode()}, partial(self._on_read, number, callback=callback))
 
     def scan(self, keys: list[str]) -> None:
         """Read ``keys`` with a paginated scan, and record one final get per key."""
@@ -69,9 +63,9 @@ class RegisterClient:
         self._next_page(numbers, {}, None)
 
     def _schedule_next(self, end: float, rate: float) -> None:
-        wait = self._rng.expovariate(rate)
-        if self._timeline.now + wait < end:
-            self._timeline.at(self._timeline.now + wait, partial(self._on_timer, end, rate))
+        wait = self.rng.expovariate(rate)
+        if self.timeline.now + wait < end:
+            self.timeline.at(self.timeline.now + wait, partial(self._on_timer, end, rate))
 
     def _on_timer(self, end: float, rate: float) -> None:
         if self._in_flight < _MAX_IN_FLIGHT:
@@ -79,9 +73,9 @@ class RegisterClient:
         self._schedule_next(end, rate)
 
     def _random_operation(self) -> None:
-        rng = self._rng
-        seconds = self._timeline.now - self._started_at
-        keys = [register_key(seconds, number) for number in rng.sample(range(self._keys), min(3, self._keys))]
+        rng = self.rng
+        seconds = self.timeline.now - self._started_at
+        keys = [register_key(seconds, number) for number in rng.sample(range(self.keys), min(3, self.keys))]
         draw = rng.random()
         if draw < 0.35:
             self.get(keys[0])
@@ -116,9 +110,8 @@ class RegisterClient:
 
     def _mget(self, keys: list[str]) -> None:
         numbers = [self._begin("get", key) for key in keys]
-        one = partial(self._on_read, callback=lambda rev: None)
         fields = {"op": "mget", "keys": [key.encode() for key in keys]}
-        self._send(fields, partial(self._on_batch_reply, numbers, lambda number, reply: one(number, reply=reply)))
+        self._send(fields, partial(self._on_batch_reply, numbers, self._on_read))
 
     def _on_batch_reply(
         self, numbers: list[int], callback: Callable[[int, Fields | None], object], reply: Fields | None
@@ -152,32 +145,32 @@ class RegisterClient:
             self._next_page(numbers, scanned, reply["cursor"])
             return
         for key, number in numbers.items():
-            self._recorder.end(number, self._timeline.now, "ok", found=[scanned[key]] if key in scanned else [])
+            self.recorder.end(number, self.timeline.now, "ok", found=[scanned[key]] if key in scanned else [])
 
-    def _on_read(self, number: int, callback: Callable[[int], object], reply: Fields | None) -> None:
+    def _on_read(self, number: int, reply: Fields | None, callback: Callable[[int], object] = lambda rev: None) -> None:
         if reply is None or reply["ok"] is not True:
             self._fail(number, reply)
             return
         rev = cast("int", reply["rev"])
         values = [value.decode() for value in cast("list[bytes]", reply["values"])]
-        self._recorder.end(number, self._timeline.now, "ok", found=values, rev=rev)
+        self.recorder.end(number, self.timeline.now, "ok", found=values, rev=rev)
         callback(rev)
 
     def _on_write(self, number: int, reply: Fields | None) -> None:
         if reply is None or reply["ok"] is not True:
             self._fail(number, reply)
         else:
-            self._recorder.end(number, self._timeline.now, "ok", rev=cast("int", reply["rev"]))
+            self.recorder.end(number, self.timeline.now, "ok", rev=cast("int", reply["rev"]))
 
     def _fail(self, number: int, reply: Fields | None) -> None:
         if reply is None:
-            self._recorder.end(number, self._timeline.now, "unknown")
+            self.recorder.end(number, self.timeline.now, "unknown")
             return
         error = cast("Fields", reply["error"])
         code = cast("str", error["code"])
         outcome: Outcome = "failed" if error["definite"] is True else "unknown"
         rev = cast("int", error["rev"]) if code == "conflict" else None
-        self._recorder.end(number, self._timeline.now, outcome, error=code, rev=rev)
+        self.recorder.end(number, self.timeline.now, outcome, error=code, rev=rev)
 
     def _send(self, fields: Fields, callback: Callable[[Fields | None], object]) -> None:
         def on_reply(reply: Fields | None) -> None:
@@ -185,15 +178,15 @@ class RegisterClient:
             callback(reply)
 
         self._in_flight += 1
-        self._client.ask({**fields, **self._options}, on_reply, patience=CLIENT_TIMEOUT_SECONDS)
+        self.client.ask({**fields, **self._options}, on_reply, patience=CLIENT_TIMEOUT_SECONDS)
 
     def _new_value(self) -> str:
         self._values += 1
-        return f"{self._number}.{self._values}"
+        return f"{self.number}.{self._values}"
 
     def _begin(
         self, op: Kind, key: str, *, value: str | None = None, expected: int | None = None, final: bool = False
     ) -> int:
-        return self._recorder.begin(
-            self._timeline.now, self._number, op, key, value=value, expected=expected, node=self._node, final=final
+        return self.recorder.begin(
+            self.timeline.now, self.number, op, key, value=value, expected=expected, node=self.node, final=final
         )

@@ -80,30 +80,23 @@ class SetSettings:
     has_duplicates: bool = False
 
 
+@dataclass(eq=False)
 class SetClient:
     """A client of the set workload. Its operations depend only on its own random generator and on the replies."""
 
-    def __init__(
-        self,
-        number: int,
-        node: str | None,
-        rng: Random,
-        timeline: Timeline,
-        recorder: Recorder,
-        ledger: Ledger,
-        settings: SetSettings,
-    ) -> None:
-        """Create a client that sends all requests to ``node``, or routes them itself if ``node`` is None."""
-        self._number = number
-        self._node = node
-        self._rng = rng
-        self._timeline = timeline
-        self._recorder = recorder
-        self._ledger = ledger
-        self._settings = settings
+    number: int
+    node: str | None
+    """The node that receives all requests, or None if the client routes them itself."""
+    rng: Random
+    timeline: Timeline
+    recorder: Recorder
+    ledger: Ledger
+    settings: SetSettings
+
+    def __post_init__(self) -> None:
         # The network also duplicates the requests of a routing client. An error says nothing about the other copy, and
         # the copy of a put can arrive after a delete.
-        self._sends_duplicates = settings.has_duplicates and node is None
+        self._sends_duplicates = self.settings.has_duplicates and self.node is None
         self._params = RequestParams(DEFAULT_KEYSPACE, DEADLINE_MS, NO_OPTIONS)
         self._elements = 0
         self._owned_keys: list[OwnedKey] = []
@@ -113,17 +106,17 @@ class SetClient:
 
     def work(self, seconds: float, rate: float) -> Script:
         """Issue about ``rate`` operations per second for ``seconds``."""
-        rng, end = self._rng, self._timeline.now + seconds
+        rng, end = self.rng, self.timeline.now + seconds
         while True:
             yield rng.expovariate(rate / _OPERATIONS)
-            if self._timeline.now >= end:
+            if self.timeline.now >= end:
                 return
             for _ in range(rng.choice(_BURST_SIZES)):
                 yield self._random_action()
 
     def _random_action(self) -> Script:
-        rng = self._rng
-        key = rng.choice((SET_KEYS, STRICT_KEYS)) + str(rng.randrange(self._settings.keys))
+        rng = self.rng
+        key = rng.choice((SET_KEYS, STRICT_KEYS)) + str(rng.randrange(self.settings.keys))
         draw = rng.random()
         if draw < 0.4:
             return self.read(key)
@@ -133,7 +126,7 @@ class SetClient:
             return self._add_after_own_write(key)
         if draw < 0.8:
             return self._add_to(key, [], b"")
-        if draw < 0.85 and not self._settings.has_duplicates:
+        if draw < 0.85 and not self.settings.has_duplicates:
             return self._replace_owned()
         if draw < 0.92 or not self._owned_keys or self._sends_duplicates:
             return self._put_owned()
@@ -156,7 +149,7 @@ class SetClient:
                 return
             scanned.update((entry.key.decode(), entry.values) for entry in pages.on_page(cast("Fields", result)))
         for key, number in numbers.items():
-            self._recorder.end(number, self._timeline.now, "ok", found=elements_of(scanned.get(key, [])))
+            self.recorder.end(number, self.timeline.now, "ok", found=elements_of(scanned.get(key, [])))
 
     def _read(self, key: str, quorums: dict[str, int], *, final: bool = False) -> Reading:
         number = self._begin("read", key, final=final)
@@ -165,11 +158,11 @@ class SetClient:
             self._fail(number, reply)
             return None
         elements = elements_of(reply.values)
-        self._recorder.end(number, self._timeline.now, "ok", found=elements, degraded=reply.degraded)
+        self.recorder.end(number, self.timeline.now, "ok", found=elements, degraded=reply.degraded)
         # Do not record a final read with the keyspace's default R, because it may miss data on another replica. Only a
         # read of all replicas must return all data.
         if not key.startswith(OWNED_KEYS) and (quorums or not final):
-            self._ledger.record_read(key, reply.values, elements, is_final=final)
+            self.ledger.record_read(key, reply.values, elements, is_final=final)
         return reply
 
     def _add(self, key: str) -> Script:
@@ -192,13 +185,13 @@ class SetClient:
         result = yield from self._put(key, element, value, ctx)
         if result is not None:
             self._last[key] = (value, result.ctx)
-            self._ledger.record_replaced(key, seen)
+            self.ledger.record_replaced(key, seen)
 
     def _put_owned(self) -> Script:
         element = self._new_element()
         key = f"{OWNED_KEYS}{element}"
         result = yield from self._put(key, element, element.encode(), b"")
-        is_alone = self._settings.has_duplicates or self._rng.random() < 0.5
+        is_alone = self.settings.has_duplicates or self.rng.random() < 0.5
         if is_alone or result is None:
             self._owned_keys.append(OwnedKey(key, element, None))
             return
@@ -210,7 +203,7 @@ class SetClient:
         elements: tuple[str, ...] = (element,)
         if ctx is None:
             # If messages are duplicated, read all replicas, because a smaller quorum might miss a put's second version.
-            reply = yield from self._read(key, {"r": self._settings.replicas} if self._settings.has_duplicates else {})
+            reply = yield from self._read(key, {"r": self.settings.replicas} if self.settings.has_duplicates else {})
             if reply is None or element not in elements_of(reply.values):
                 self._owned_keys.append(owned)
                 return
@@ -225,7 +218,7 @@ class SetClient:
         A write with an unknown outcome may be applied late and replace newer writes, so its key is not written again.
         """
         key, last = self._replaced.pop() if self._replaced else (f"{REPLACED_KEYS}{self._new_element()}", None)
-        element = None if last is not None and self._rng.random() < 0.2 else self._new_element()
+        element = None if last is not None and self.rng.random() < 0.2 else self._new_element()
         numbers = [] if element is None else [self._begin("add", key, element=element)]
         if last is not None:
             numbers.append(self._begin("remove", key, element=last))
@@ -251,25 +244,25 @@ class SetClient:
 
     def _record_write(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         if isinstance(result, PutReply):
-            self._recorder.end(number, self._timeline.now, "ok", degraded=result.degraded, found=elements)
+            self.recorder.end(number, self.timeline.now, "ok", degraded=result.degraded, found=elements)
         else:
             self._fail(number, result, elements=elements)
 
     def _strict_quorum(self, key: str, which: str) -> dict[str, int]:
-        return {which: self._settings.quorum} if key.startswith(STRICT_KEYS) else {}
+        return {which: self.settings.quorum} if key.startswith(STRICT_KEYS) else {}
 
     def _new_element(self) -> str:
         self._elements += 1
-        return f"{self._number}.{self._elements}"
+        return f"{self.number}.{self._elements}"
 
     def _begin(self, op: Kind, key: str, *, element: str | None = None, final: bool = False) -> int:
-        now = self._timeline.now
-        return self._recorder.begin(now, self._number, op, key, element=element, node=self._node, final=final)
+        now = self.timeline.now
+        return self.recorder.begin(now, self.number, op, key, element=element, node=self.node, final=final)
 
     def _fail(self, number: int, result: Outcome | None, elements: tuple[str, ...] | None = None) -> None:
         code, definite = (result.code, result.definite) if isinstance(result, ClientError) else (None, False)
         definite = definite and not self._sends_duplicates
-        self._recorder.end(number, self._timeline.now, "failed" if definite else "unknown", error=code, found=elements)
+        self.recorder.end(number, self.timeline.now, "failed" if definite else "unknown", error=code, found=elements)
 
 
 def elements_of(values: list[bytes]) -> tuple[str, ...]:

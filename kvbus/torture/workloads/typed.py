@@ -59,7 +59,6 @@ class TypedOperations:
         return operation
 
     def final_reads(self) -> list[TypedOperation]:
-        """Return a read of every key."""
         reads = [TypedOperation(kind="read", key=key, is_final=True) for key in self._slots]
         self.history += reads
         return reads

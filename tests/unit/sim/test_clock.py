@@ -10,7 +10,8 @@ from kvbus.sim.timeline import Timeline
 
 def test_clocks_start_at_the_configured_time_with_a_correct_wall_clock() -> None:
     timeline = Timeline()
-    clock = NodeClock(timeline, begins_at=500.0)
+    clock = NodeClock(timeline)
+    clock.reboot(500.0)
     timeline.run(2.0)
     assert clock.monotonic() == 502.0
     assert clock.wall_ms() == WALL_EPOCH_MS + 2000
@@ -32,7 +33,8 @@ def test_fast_clock_runs_ahead_and_does_not_jump_when_its_rate_changes() -> None
 @pytest.mark.parametrize("rate", [0.5, 1.0, 3.0])
 def test_local_time_converts_to_the_instant_when_the_clock_shows_it(rate: float) -> None:
     timeline = Timeline()
-    clock = NodeClock(timeline, begins_at=7.0)
+    clock = NodeClock(timeline)
+    clock.reboot(7.0)
     clock.run_at(rate)
     timeline.run(clock.instant_of(9.0))
     assert clock.monotonic() == pytest.approx(9.0)

@@ -9,8 +9,7 @@ from struct import pack_into
 import pytest
 
 from kvbus.errors import ConfigError, CorruptionError
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryFile
+from kvbus.sim.disk import MemoryDisk, MemoryFile
 from kvbus_storage.checksum import extend
 from kvbus_storage.log.format import (
     HEADER_BYTES,

@@ -8,8 +8,7 @@ import pytest
 
 from kvbus.errors import ReadOnly
 from kvbus.ports.raft_log import HardState
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryFile
+from kvbus.sim.disk import MemoryDisk, MemoryFile
 from kvbus.store.disk_reserve import DiskReserve, WriteKind
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.lsm.catalog import Catalog

@@ -10,8 +10,7 @@ from random import Random
 import pytest
 
 from kvbus.errors import CorruptionError, ReadOnly
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryFile
+from kvbus.sim.disk import MemoryDisk, MemoryFile
 from kvbus_storage import open_engine
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import Kind

@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from kvbus.errors import CorruptionError
 from kvbus.ports.engine import RecordTimes
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryFile
+from kvbus.sim.disk import MemoryDisk, MemoryFile
 from kvbus_storage.format_error import FormatError
 from kvbus_storage.merge import Chunk
 from kvbus_storage.table import writer

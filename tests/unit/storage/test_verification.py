@@ -10,8 +10,7 @@ import pytest
 
 from kvbus.errors import ConfigError
 from kvbus.ports.engine_tools import FileReport
-from kvbus.sim.disk import MemoryDisk
-from kvbus.sim.disk_file import MemoryReadFile
+from kvbus.sim.disk import MemoryDisk, MemoryReadFile
 from kvbus_storage import EngineOptions, open_engine
 from kvbus_storage.checksum import extend
 from kvbus_storage.log.format import (

@@ -7,9 +7,8 @@ from typer.testing import CliRunner
 
 from kvbus.cli.main import app
 from kvbus.errors import ConfigError
-from kvbus.torture.aliases import ALIASES
 from kvbus.torture.nemesis import THEMES, draw_plan
-from kvbus.torture.plan import FAULT_FIELDS, read_plan
+from kvbus.torture.plan import ALIASES, FAULT_FIELDS, read_plan
 
 
 def test_every_alias_stands_for_an_existing_name_and_hides_none():

@@ -42,7 +42,6 @@ class Node:
 
     @property
     def name(self) -> str:
-        """The node's name."""
         return f"{self.machine.name}-{self.number}" if self.number else self.machine.name
 
     @property

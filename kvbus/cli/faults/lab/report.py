@@ -58,7 +58,6 @@ class Report:
     measured: list[Measurement] = field(default_factory=list[Measurement])
 
     def measure(self, name: str, what: str, seconds: float) -> None:
-        """Add a duration."""
         self.measured.append(Measurement(name=name, what=what, seconds=seconds))
 
     def show(self, names: Sequence[str], output: Output) -> None:

@@ -25,7 +25,6 @@ from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 
 
 def cluster_view(monitor: Monitor) -> dict[str, object]:
-    """Return the current state of the cluster."""
     survey = monitor.survey()
     report = status_report(survey)
     names = [str(node["name"]) for node in cast("Sequence[Fields]", survey.topology["nodes"])]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import cast
 
 from kvbus.sim.process import Process
@@ -13,6 +14,7 @@ from kvbus.torture.swarm.losses import Losses
 from kvbus.torture.swarm.rollbacks import Steps
 
 
+@dataclass(eq=False)
 class Clone:
     """One ``boot_clone`` fault. ``is_managed`` returns whether the operator may stop and start a member.
 
@@ -20,53 +22,50 @@ class Clone:
     the fault waits until the cluster can spare it. While all links are up, no peer may accept the clone.
     """
 
-    def __init__(
-        self,
-        world: World,
-        injector: FaultInjector,
-        losses: Losses,
-        params: Mapping[str, object],
-        is_managed: Callable[[str], bool],
-    ) -> None:
-        self._world, self._injector, self._losses, self._params = world, injector, losses, params
-        self._is_managed = is_managed
-        self._name = str(params["node"])
-        self._member = world.processes[self._name]
+    world: World
+    injector: FaultInjector
+    losses: Losses
+    params: Mapping[str, object]
+    is_managed: Callable[[str], bool]
+
+    def __post_init__(self) -> None:
+        self._name = str(self.params["node"])
+        self._member = self.world.processes[self._name]
         self._clone: Process | None = None
         self._sessions: dict[str, int] = {}
 
     def steps(self) -> Steps:
         """Take the image and boot the clone. Stop early if the member leaves the cluster."""
-        world, name, member = self._world, self._name, self._member
-        while not (member.is_up and self._losses.can_lose(name) and not self._losses.is_pending(name)):
+        world, name, member = self.world, self._name, self._member
+        while not (member.is_up and self.losses.can_lose(name) and not self.losses.is_pending(name)):
             yield False
             if not self._is_member():
                 return
         image = world.take_image(name)
-        if self._params["stopped"]:
+        if self.params["stopped"]:
             # The member's next start and the clone's then have the same incarnation.
             for kind in ("kill", "start"):
-                self._injector.apply(Fault(0.0, kind, {"node": name}))
+                self.injector.apply(Fault(0.0, kind, {"node": name}))
             for _ in range(10):
                 yield False
-            if not self._is_member() or not self._losses.can_lose(name) or self._losses.is_pending(name):
+            if not self._is_member() or not self.losses.can_lose(name) or self.losses.is_pending(name):
                 return
         image.capacity_bytes, image.fail_sync = None, False
         self._sessions = self._links_to_member()
         self._clone = world.start_clone(name, image)
-        self._losses.reserve(name, self._is_over)
-        world.timeline.at(world.timeline.now + cast("float", self._params["seconds"]), self._clone.kill)
+        self.losses.reserve(name, self._is_over)
+        world.timeline.at(world.timeline.now + cast("float", self.params["seconds"]), self._clone.kill)
 
     def is_running_as(self, name: str) -> bool:
         """Return whether this is a running clone of the member ``name``."""
         return name == self._name and self._clone is not None and self._clone.is_up
 
     def _is_member(self) -> bool:
-        return self._is_managed(self._name) and self._world.processes[self._name] is self._member
+        return self.is_managed(self._name) and self.world.processes[self._name] is self._member
 
     def _links_to_member(self) -> dict[str, int]:
         """Return the session of each peer's link to the member, or 0 if the link is down."""
-        peers = {name: self._world.processes.get(name) for name in self._world.members() if name != self._name}
+        peers = {name: self.world.processes.get(name) for name in self.world.members() if name != self._name}
         links = {name: each and each.peers.get(self._member.index) for name, each in peers.items()}
         return {name: link.session_number if link and link.is_up else 0 for name, link in links.items()}
 
@@ -76,8 +75,8 @@ class Clone:
         sessions = self._links_to_member()
         if self._sessions and (sessions != self._sessions or not all(sessions.values())):
             self._sessions = {}
-            self._losses.allow_rebuild(self._name)
+            self.losses.allow_rebuild(self._name)
         assert self._clone is not None
         if self._sessions and any(link.is_up for link in self._clone.peers.values()):
-            self._losses.displaced[self._name] = None
-        return not self._clone.is_up and all(sessions.values()) and self._injector.is_undisturbed(self._name)
+            self.losses.displaced[self._name] = None
+        return not self._clone.is_up and all(sessions.values()) and self.injector.is_undisturbed(self._name)
