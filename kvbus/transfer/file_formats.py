@@ -35,6 +35,8 @@ Line = tuple[int, str]
 MAX_LINE_CHARACTERS = 64 << 20
 MAX_DOCUMENT_CHARACTERS = 512 << 20
 """The limit for an array, a map of keys or an export, which is read at once and may be a single line."""
+UNREADABLE = (EOFError, OSError, UnicodeError, zlib.error)
+"""The errors with which reading a corrupt file ends."""
 _EXAMPLE = '{"key": "…", "value": …}'
 _ANY_TABLE = Columns()
 _BINARY_FORMATS = {
@@ -92,7 +94,7 @@ def entries(
                 yield from ((number, each) for each in record.records)
             else:
                 yield number, record
-    except (EOFError, OSError, UnicodeError, zlib.error) as error:
+    except UNREADABLE as error:
         yield number + 1, BadRecord(f"the file is corrupt from this line on ({error})")
     except MemoryError:
         yield number + 1, BadRecord(f"the rest of the file does not fit into memory; write {_EXAMPLE} on each line")

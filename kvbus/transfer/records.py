@@ -62,6 +62,12 @@ class StringVersion(Version):
     __slots__ = ()
 
 
+class CellVersion(Version):
+    """A version whose value was the text of a CSV cell, which may or may not be JSON."""
+
+    __slots__ = ()
+
+
 Settings = Mapping[str, str | int]
 """A keyspace's mode and consistency settings, as the reply to ``hello`` reports them."""
 
@@ -100,7 +106,7 @@ def record_of(given: Mapping[str, object], *, has_types: bool = True) -> Record:
     if len(given) == 2 and "key" in given and "value" in given:
         # Most records have this form.
         key, value = key_of(given["key"]), given["value"]
-        return Record(key, (version_of(value) if has_types else Version(value_of(value), None),))
+        return Record(key, (version_of(value) if has_types else CellVersion(value_of(value), None),))
     fields = given if given.keys() <= KNOWN else _normalise_fields(given)
     key = _data(fields, "key")
     keyspace = fields.get(KEYSPACE)
@@ -316,7 +322,8 @@ def _whole_number(given: object, name: str) -> int:
 def _version(fields: Mapping[str, object], has_types: bool = True) -> Version:
     ttl_ms = fields.get("ttl_ms")
     value = _collection(fields) if "members" in fields or "fields" in fields else _data(fields, "value")
-    kind = StringVersion if has_types and type(fields.get("value")) is str else Version
+    text_kind = StringVersion if has_types else CellVersion
+    kind = text_kind if type(fields.get("value")) is str else Version
     return kind(value, None if ttl_ms is None else _parse_ttl(ttl_ms))
 
 

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from enum import StrEnum
 from functools import cache
 from io import BufferedReader
@@ -51,8 +51,8 @@ from kvbus.system.text_files import is_encoding, opened_text
 from kvbus.transfer.bulk_writer import BulkWriter, Tally
 from kvbus.transfer.csv_tables import Columns, Entry
 from kvbus.transfer.dump_info import with_dumped_keyspaces
-from kvbus.transfer.file_formats import bounded_lines, entries
-from kvbus.transfer.records import BadRecord, StringVersion, Version, is_json
+from kvbus.transfer.file_formats import UNREADABLE, bounded_lines, entries
+from kvbus.transfer.records import DUMP_INFO, BadRecord, CellVersion, StringVersion, Version, is_json
 
 _MAX_PROBLEMS_SHOWN = 10
 _INTERRUPTED = "interrupted"
@@ -153,7 +153,7 @@ def load(
     ] = None,
     strings: Annotated[
         Strings | None,
-        typer.Option(help='With --collection, whether a JSON string such as "42" is text, or holds the JSON to store.'),
+        typer.Option(help='With --collection, whether a string or cell such as "42" is text, or the JSON to store.'),
     ] = None,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, an etcd or Consul export, or Redis.
@@ -218,9 +218,11 @@ def load(
 
                 copy_from_redis(file, connection, writer, tally)
             else:
+                columns = Columns(key, value, skip_others)
+                if only is None and file != "-" and Path(file).is_file():
+                    _check_keyspaces(source, encoding, columns, is_partial=partial)
                 # Keep a reference, because the text wrapper closes the underlying file when it is garbage-collected.
                 text = opened_text(source, encoding)
-                columns = Columns(key, value, skip_others)
                 parsed = entries(bounded_lines(text), columns, _note, empty_values=empty_values)
                 if only is None:
                     parsed = with_dumped_keyspaces(parsed, is_partial=partial)
@@ -242,7 +244,7 @@ def load(
     if tally.misread:
         print_stderr(
             f"kvbus: values that a collection cannot read, because they are not JSON: {tally.misread:,}; "
-            'write a string with its quotes ("""dark""" in CSV), and load the file again'
+            "write each string with its quotes, or pass --strings text for a CSV file, and load the file again"
         )
     losses: list[str] = []
     records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
@@ -267,6 +269,26 @@ def load(
         raise typer.Exit(EXIT_ERROR)
     if tally.failed:
         raise typer.Exit(exit_code(tally.failed[0]))
+
+
+def _check_keyspaces(source: BufferedReader, encoding: str | None, columns: Columns, *, is_partial: bool) -> None:
+    """Fail before the first write if the file begins in the middle of a dump, which only a later record shows."""
+
+    def lines() -> Generator[str]:
+        source.seek(0)
+        text = opened_text(source, encoding)
+        try:
+            yield from bounded_lines(text)
+        finally:
+            text.detach()
+
+    # The load reports a corrupt file. The search for the field spares a plain file from being parsed twice.
+    with suppress(*UNREADABLE), closing(lines()) as searched, closing(lines()) as parsed:
+        if any(DUMP_INFO in line for line in searched):
+            for _, record in with_dumped_keyspaces(entries(parsed, columns, empty_values=True), is_partial=is_partial):
+                if not isinstance(record, ValueError) and record.info is not None:
+                    break
+    source.seek(0)
 
 
 def _key_formats(
@@ -322,10 +344,11 @@ def _in_collection(
 
 
 def _as_json(version: Version, strings: Strings | None, tally: Tally) -> Version:
-    """Give a JSON string its quotes back, unless it holds the JSON itself. Other values stay as they are."""
+    """Give a string its quotes, unless it holds the JSON itself. A cell counts as a string only with ``strings``."""
     value = version.value
     has_json = isinstance(value, bytes) and is_json(value)
-    if not (isinstance(version, StringVersion) and isinstance(value, bytes)):
+    is_string = isinstance(version, StringVersion) or (isinstance(version, CellVersion) and strings is not None)
+    if not (is_string and isinstance(value, bytes)):
         tally.misread += not has_json
         return version
     if strings is Strings.JSON:

@@ -1,5 +1,6 @@
 """Where ``kvbus load`` writes, what a collection reads afterwards, and when the command fails."""
 
+import gzip
 import json
 
 import pytest
@@ -64,6 +65,17 @@ def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, dumps):
     assert counts(world) == [0, 0, 3]
 
 
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_large_dump_without_its_first_line_writes_nothing(world, dumps, tmp_path, monkeypatch, pack):
+    monkeypatch.setattr("kvbus.transfer.bulk_writer._CHUNK_RECORDS", 1)
+    (file := tmp_path / "file").write_bytes(pack("".join(dumps["shop"][1:]).encode()))
+    assert "--ks" in kvbus("load", file, code=1)
+    assert counts(world) == [0, 0, 0]
+    file.write_bytes(pack(b'{"key": "a", "value": "dump_info"}\n{"key": "b", "value": ""}\n'))
+    kvbus("load", file)
+    assert counts(world) == [2, 0, 0]
+
+
 @pytest.mark.parametrize("lost", [0, 1, 2])
 def test_dump_that_lacks_any_line_needs_partial(load, dumps, lost):
     del dumps["shop"][lost]
@@ -105,6 +117,16 @@ def test_collection_gets_a_string_only_in_the_form_that_was_meant(world, load, o
 
 def test_cells_that_a_collection_cannot_read_are_counted(load):
     assert "are not JSON: 1;" in load('key,value\na,dark\nb,"""dark"""\nc,100\n', "--collection", "c/")
+
+
+@pytest.mark.parametrize("header", ["key,value", "key,value,ttl_ms"])
+@pytest.mark.parametrize(
+    ("strings", "code", "expected"), [("text", 0, {"a": "dark", "b": "100"}), ("json", 1, {"b": 100})]
+)
+def test_strings_applies_to_cells(world, load, header, strings, code, expected):
+    rows = "a,dark\nb,100\n" if header == "key,value" else "a,dark,60000\nb,100,60000\n"
+    load(f"{header}\n{rows}", "--collection", "c/", "--strings", strings, code=code)
+    assert dict(world.client().collection("c/").items()) == expected
 
 
 def test_dump_keeps_its_values_in_the_collection_of_its_keyspace(world, load, dumps):
