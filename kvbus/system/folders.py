@@ -75,16 +75,23 @@ def sync_tree(path: Path) -> None:
         sync_file(path)
 
 
+@contextmanager
+def open_descriptor(path: str | os.PathLike[str], flags: int) -> Generator[int]:
+    """Open an existing file or directory for the duration of a block."""
+    descriptor = os.open(path, flags | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
 def sync_folder(folder: Path) -> None:
     """Make the creation, renaming and removal of the files in ``folder`` durable, except on Windows."""
     if sys.platform == "win32":
         # Windows cannot open a directory as a file.
         return
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_descriptor(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
         sync_descriptor(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def sync_file(path: Path) -> None:

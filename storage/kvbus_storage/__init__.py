@@ -14,7 +14,8 @@ from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.lsm.opening import open_lsm
 from kvbus_storage.memory_engine import MemoryEngine, open_engine
 from kvbus_storage.options import EngineOptions
-from kvbus_storage.tools.files import FileTools
+from kvbus_storage.tools.inspection import inspect
+from kvbus_storage.tools.verification import verify
 
 
 def _open_lsm(
@@ -41,6 +42,13 @@ def _open_memory(
     reject_rocks_data(disk)
     warn_if_slow()
     return open_engine(disk, EngineOptions.of(settings), clock=clock, on_sync=on_sync)
+
+
+class FileTools:
+    """The :class:`~kvbus.ports.engine_tools.EngineTools` of the LSM and memory engines, which share file formats."""
+
+    inspect = staticmethod(inspect)
+    verify = staticmethod(verify)
 
 
 LSM: OpenEngine = _open_lsm

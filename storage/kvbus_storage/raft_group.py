@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from kvbus.ports.raft_log import HardState
 
 
+@dataclass(slots=True, eq=False)
 class GroupLog:
     """The log of one Raft group. ``entries[i]`` has index ``offset + 1 + i``.
 
@@ -13,26 +16,15 @@ class GroupLog:
     are logged in that segment or a later one.
     """
 
-    __slots__ = (
-        "applied",
-        "entries",
-        "memory_only_index",
-        "offset",
-        "offset_term",
-        "oldest_segment",
-        "referable",
-        "state",
-        "terms",
-    )
-
-    def __init__(self) -> None:
-        self.state = HardState()
-        self.offset = self.offset_term = 0
-        self.terms: list[int] = []
-        self.entries: list[bytes] = []
-        self.applied = self.memory_only_index = 0
-        self.oldest_segment: int | None = None
-        self.referable: tuple[int, int] | None = None
+    state: HardState = field(default_factory=HardState)
+    offset: int = 0
+    offset_term: int = 0
+    terms: list[int] = field(default_factory=list[int])
+    entries: list[bytes] = field(default_factory=list[bytes])
+    applied: int = 0
+    memory_only_index: int = 0
+    oldest_segment: int | None = None
+    referable: tuple[int, int] | None = None
 
     @property
     def last(self) -> int:

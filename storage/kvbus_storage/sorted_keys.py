@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import chain, filterfalse, groupby
 
 _PREFIX_BYTES = 6
@@ -21,16 +22,15 @@ Otherwise the page is updated in one pass.
 """
 
 
+@dataclass(slots=True, eq=False)
 class _Run:
     """The sorted keys that share one prefix. They are stored in pages, so that no change touches all of them.
 
     Invariant: ``bounds[i]`` is greater than every key of ``pages[i]``, and is not greater than any key of later pages.
     """
 
-    __slots__ = ("bounds", "pages")
-
-    def __init__(self, pages: list[list[bytes]], bounds: list[bytes]) -> None:
-        self.pages, self.bounds = pages, bounds
+    pages: list[list[bytes]]
+    bounds: list[bytes]
 
     def add(self, keys: list[bytes]) -> None:
         keys.sort()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from errno import EDQUOT, EEXIST, ENOENT, ENOSPC
 from pathlib import Path
 from time import sleep
@@ -17,7 +17,7 @@ from kvbus.runtime.disk.read_files import OsReadFile, ReadFiles
 from kvbus.runtime.disk.stamp_file import STAMP_NAME, recreate_stamp_file, stamp_of
 from kvbus.runtime.disk.writeback import start_writeback
 from kvbus.runtime.open_files import max_read_files
-from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
+from kvbus.system.folders import make_folder, open_descriptor, sync_descriptor, sync_folder
 from kvbus.system.ownership import inherit_owner, make_private
 
 _LOCK_NAME = "LOCK"
@@ -73,11 +73,8 @@ class OsFolder:
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
         """Read ``size`` bytes at ``offset``, or fewer at the end of the file. A size of -1 reads to the end."""
-        file = self.open(path)
-        try:
+        with closing(self.open(path)) as file:
             return file.read(offset, max(file.size - offset, 0) if size < 0 else size)
-        finally:
-            file.close()
 
     def open(self, path: str) -> OsReadFile:
         """Open the file for reading."""
@@ -133,15 +130,12 @@ class OsFolder:
 
     def sync(self, path: str) -> None:
         """Make the file's contents durable, even after a failed fsync. See :meth:`kvbus.ports.disk.Disk.sync`."""
-        descriptor = os.open(self._path(path), os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with open_descriptor(self._path(path), os.O_RDONLY) as descriptor:
             _sync_data(descriptor)
             if lost := dict(evict_lost_pages(descriptor)):
                 _write_again(self._path(path), lost)
                 # Reads must show what the disk has accepted.
                 evict(descriptor, 0, 0)
-        finally:
-            os.close(descriptor)
 
     def sync_folder(self, folder: str = "") -> None:
         """Make the directory entries of ``folder`` durable."""
@@ -348,15 +342,12 @@ def _write_all(descriptor: int, data: bytes, offset: int) -> None:
 
 def _write_again(path: Path, pages: Mapping[int, bytes]) -> None:
     """Write pages at their offsets durably, as far as the disk has space. No fsync has ever succeeded for them."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with open_descriptor(path, os.O_WRONLY) as descriptor:
         with _ignoring_full_disk():
             for offset, page in pages.items():
                 _write_all(descriptor, page, offset)
         with _ignoring_full_disk():
             _sync_data(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @contextmanager
@@ -369,8 +360,7 @@ def _ignoring_full_disk() -> Generator[None]:
 
 
 def _fill_with_zeros(path: Path, size_bytes: int) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with open_descriptor(path, os.O_WRONLY) as descriptor:
         status = os.fstat(descriptor)
         if status.st_nlink != 1:
             raise FileExistsError(EEXIST, "The file has another hard link", str(path))
@@ -380,19 +370,14 @@ def _fill_with_zeros(path: Path, size_bytes: int) -> None:
             # Use small steps, because larger ones would delay the fsyncs of other files.
             _write_all(descriptor, bytes(min(_BLANK_STEP_BYTES, size - offset)), offset)
             _sync_data(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _free_space(path: Path) -> None:
     """Free a large file's space, unless the file has another hard link, which may be in use."""
     status = path.lstat()
     if status.st_size > _TRUNCATE_STEP_BYTES and status.st_nlink == 1:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-        try:
+        with open_descriptor(path, os.O_WRONLY) as descriptor:
             _truncate_in_steps(descriptor, status.st_size, 0)
-        finally:
-            os.close(descriptor)
 
 
 def _truncate_in_steps(descriptor: int, size_bytes: int, target_bytes: int) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import stat
 from collections import OrderedDict
+from dataclasses import dataclass
 from errno import EBADF, EINVAL, EIO, EMFILE, ENFILE
 from pathlib import Path
 
@@ -20,13 +21,11 @@ _OUT_OF_DESCRIPTORS = (EMFILE, ENFILE)
 _MAX_ATTEMPTS = 8
 
 
+@dataclass(slots=True, eq=False)
 class Handle:
     """A file descriptor that :class:`OsReadFile` and :class:`ReadFiles` share. It is -1 once either has closed it."""
 
-    __slots__ = ("descriptor",)
-
-    def __init__(self, descriptor: int) -> None:
-        self.descriptor = descriptor
+    descriptor: int
 
 
 class ReadFiles:

@@ -17,16 +17,16 @@ from __future__ import annotations
 import ctypes
 import os
 import struct
-from collections.abc import Callable
 from contextlib import suppress
 
-from kvbus.system.folders import sync_descriptor
+from kvbus.system.folders import open_descriptor, sync_descriptor
 
 STAMP_NAME = "STAMP"
 
 _AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
 _MASK, _BTIME = struct.Struct("=I"), struct.Struct("=qI")
 _BTIME_OFFSET, _STATX_BYTES = 80, 256
+_statx = getattr(ctypes.CDLL(None), "statx", None)
 
 
 def stamp_of(path: str) -> str:
@@ -35,43 +35,27 @@ def stamp_of(path: str) -> str:
     Raises:
         FileNotFoundError: The file does not exist.
     """
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_descriptor(path, os.O_RDONLY) as descriptor:
         status = os.fstat(descriptor)
         created_ns = _birth_time_ns(descriptor) or status.st_ctime_ns
         return f"{status.st_ino:x}-{created_ns:x}-{status.st_mtime_ns:x}"
-    finally:
-        os.close(descriptor)
 
 
 def recreate_stamp_file(path: str) -> None:
     """Replace the file at ``path`` with a new one. The new entry is durable after the directory's next fsync."""
     with suppress(FileNotFoundError):
-        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-        try:
+        with open_descriptor(path, os.O_WRONLY) as descriptor:
             os.utime(descriptor)
             sync_descriptor(descriptor)
-        finally:
-            os.close(descriptor)
         os.unlink(path)
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
-def _load_statx() -> Callable[[int], int | None]:
-    """Return a function that reads a file's birth time with statx(2), or always returns None outside Linux."""
-    statx = getattr(ctypes.CDLL(None), "statx", None)
-    if statx is None:
-        return lambda descriptor: None
-
-    def created_ns(descriptor: int) -> int | None:
-        buffer = ctypes.create_string_buffer(_STATX_BYTES)
-        if statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer) != 0:
-            return None
-        (mask,) = _MASK.unpack_from(buffer)
-        seconds, nanoseconds = _BTIME.unpack_from(buffer, _BTIME_OFFSET)
-        return seconds * 1_000_000_000 + nanoseconds if mask & _STATX_BTIME else None
-
-    return created_ns
-
-
-_birth_time_ns = _load_statx()
+def _birth_time_ns(descriptor: int) -> int | None:
+    """Read a file's birth time with statx(2). Return None outside Linux, or if the file system does not report it."""
+    buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if _statx is None or _statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer) != 0:
+        return None
+    (mask,) = _MASK.unpack_from(buffer)
+    seconds, nanoseconds = _BTIME.unpack_from(buffer, _BTIME_OFFSET)
+    return seconds * 1_000_000_000 + nanoseconds if mask & _STATX_BTIME else None

@@ -19,10 +19,6 @@ from kvbus.wire.fault_requests import End, FaultRequest, parse_fault_request, ru
 Deliver = Callable[[NodeIndex, list[bytes]], object]
 
 
-def _discard(peer: NodeIndex, frames: list[bytes]) -> None:
-    """Discard frames. This is the default until a port registers its own callback."""
-
-
 class Stream:
     """One kind of traffic, such as outgoing peer frames.
 
@@ -32,7 +28,7 @@ class Stream:
 
     def __init__(self) -> None:
         self.directions: dict[NodeIndex, FaultyDirection] = {}
-        self.deliver: Deliver = _discard
+        self.deliver: Deliver = lambda peer, frames: None
 
 
 class LinkFaults:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import zmq
 
 from kvbus.core.types import NodeIndex
@@ -9,15 +11,13 @@ from kvbus.runtime.transport.dialing import Dialer
 from kvbus.runtime.transport.sockets import has_message
 
 
+@dataclass(slots=True, eq=False)
 class Subscription:
     """This node's SUB socket for one peer's PUB socket."""
 
-    __slots__ = ("connected", "dialer", "socket")
-
-    def __init__(self, socket: zmq.Socket[bytes], dialer: Dialer) -> None:
-        self.socket = socket
-        self.dialer = dialer
-        self.connected = False
+    socket: zmq.Socket[bytes]
+    dialer: Dialer
+    connected: bool = False
 
 
 class GossipPort:
@@ -52,7 +52,10 @@ class GossipPort:
         # A PUB socket frees the state of closed connections only when it is used.
         self._publisher.getsockopt(zmq.EVENTS)
         for subscription in self.subscriptions.values():
-            self._receive_from(subscription.socket, frames)
+            while has_message(subscription.socket):
+                message = subscription.socket.recv_multipart(zmq.NOBLOCK)
+                if len(message) == 2 and message[0] == self._topic:
+                    frames.append(message[1])
 
     def poll(self, now: float) -> None:
         """Process connection events, and reconnect where necessary."""
@@ -67,9 +70,3 @@ class GossipPort:
         for subscription in self.subscriptions.values():
             subscription.dialer.close()
         self._publisher.close(0)
-
-    def _receive_from(self, socket: zmq.Socket[bytes], frames: list[bytes]) -> None:
-        while has_message(socket):
-            message = socket.recv_multipart(zmq.NOBLOCK)
-            if len(message) == 2 and message[0] == self._topic:
-                frames.append(message[1])

@@ -6,6 +6,7 @@ many batches share one check.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import ceil, inf
 
 TIMER_RESOLUTION_SECONDS = 0.005
@@ -17,16 +18,14 @@ def round_up_to(instant: float, step: float) -> float:
     return ceil(instant / step) * step
 
 
+@dataclass(slots=True, eq=False)
 class DeadlineTimer:
     """The earliest wake-up time that any batch has requested, in monotonic seconds, or infinity if there is none.
 
     The timer never fires late. It may fire early, because a batch does not cancel its request when it completes.
     """
 
-    __slots__ = ("due_at",)
-
-    def __init__(self) -> None:
-        self.due_at = inf
+    due_at: float = inf
 
     def wake_by(self, instant: float) -> None:
         """Make the timer fire no later than ``instant``."""

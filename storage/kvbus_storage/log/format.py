@@ -13,9 +13,8 @@ from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
-from kvbus_storage.checksum import extend
+from kvbus_storage.checksum import HEADER_PREFIX, checked_fields, extend, with_prefix
 from kvbus_storage.file_names import NumberedNames
-from kvbus_storage.format_error import FormatError, VersionError
 
 VERSION = 1
 BASE_NAME = "log-base"
@@ -23,15 +22,14 @@ BASE_NAME = "log-base"
 _HEADER_MAGIC = b"KVBUSLOG"
 _BASE_MAGIC = b"KVBUSBAS"
 RECORD_MAGIC = b"KVLR"
-_PREFIX = Struct("<8sI")
 _HEADER = Struct("<IQQQ")
 _BASE = Struct("<IQ")
 _RECORD_PREFIX = Struct("<4sI")
 _RECORD_HEAD = Struct("<IQQB")
 _POSITION = Struct("<QQ")
 
-HEADER_BYTES = _PREFIX.size + _HEADER.size
-BASE_BYTES = _PREFIX.size + _BASE.size
+HEADER_BYTES = HEADER_PREFIX.size + _HEADER.size
+BASE_BYTES = HEADER_PREFIX.size + _BASE.size
 RECORD_HEAD_BYTES = _RECORD_PREFIX.size + _RECORD_HEAD.size
 
 _NAMES = NumberedNames("log")
@@ -80,36 +78,22 @@ class LogRecord(NamedTuple):
 
 def encode_header(header: SegmentHeader) -> bytes:
     """Encode a segment header (40 bytes)."""
-    body = _HEADER.pack(VERSION, header.segment, header.previous_end, header.last_lsn)
-    return _PREFIX.pack(_HEADER_MAGIC, extend(0, body)) + body
+    return with_prefix(_HEADER_MAGIC, _HEADER.pack(VERSION, header.segment, header.previous_end, header.last_lsn))
 
 
 def decode_header(data: bytes) -> SegmentHeader:
-    """Decode the segment header at the start of ``data``.
-
-    Raises:
-        FormatError: The header is truncated or fails its checksum.
-        VersionError: A newer version of kvbus wrote the header.
-    """
-    segment, previous_end, last_lsn = _HEADER.unpack(_checked_body(data, _HEADER_MAGIC, _HEADER.size))[1:]
-    return SegmentHeader(segment, previous_end, last_lsn)
+    """Decode the segment header at the start of ``data``. Raise as :func:`checked_fields` does."""
+    return SegmentHeader(*checked_fields(data, _HEADER_MAGIC, _HEADER, VERSION))
 
 
 def encode_base(segment: int) -> bytes:
     """Encode the log base (24 bytes)."""
-    body = _BASE.pack(VERSION, segment)
-    return _PREFIX.pack(_BASE_MAGIC, extend(0, body)) + body
+    return with_prefix(_BASE_MAGIC, _BASE.pack(VERSION, segment))
 
 
 def decode_base(data: bytes) -> int:
-    """Decode the log base and return the number of the oldest live segment.
-
-    Raises:
-        FormatError: The log base is truncated or fails its checksum.
-        VersionError: A newer version of kvbus wrote the log base.
-    """
-    segment: int = _BASE.unpack(_checked_body(data, _BASE_MAGIC, _BASE.size))[1]
-    return segment
+    """Return the number of the oldest live segment from the log base. Raise as :func:`checked_fields` does."""
+    return checked_fields(data, _BASE_MAGIC, _BASE, VERSION)[0]
 
 
 def encode_record_head(segment: int, offset: int, lsn: int, synced: int, kind: int, payload: bytes) -> bytes:
@@ -210,16 +194,3 @@ def _may_be_proof(tail: bytes, at: int, offset: int) -> bool:
 
 def _record_crc(segment: int, offset: int, head: bytes, payload: bytes) -> int:
     return extend(extend(0, _POSITION.pack(segment, offset) + head), payload)
-
-
-def _checked_body(data: bytes, magic: bytes, size: int) -> bytes:
-    if len(data) < _PREFIX.size + size:
-        raise FormatError("is cut short")
-    actual_magic, crc = _PREFIX.unpack_from(data)
-    body = data[_PREFIX.size : _PREFIX.size + size]
-    if actual_magic != magic or crc != extend(0, body):
-        raise FormatError("fails its check")
-    version = int.from_bytes(body[:4], "little")
-    if version != VERSION:
-        raise VersionError(f"has version {version}")
-    return body

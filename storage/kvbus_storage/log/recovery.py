@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 
 from kvbus.core.backup.advice import RECOVERY_ADVICE
@@ -172,11 +173,8 @@ def _read_header(disk: Disk, segment: int) -> SegmentHeader | None:
 
 
 def _was_being_created(disk: Disk, segment: int) -> bool:
-    file = disk.open(segment_name(segment))
-    try:
+    with closing(disk.open(segment_name(segment))) as file:
         return is_zero(file, HEADER_BYTES)
-    finally:
-        file.close()
 
 
 def _checked_header(header: SegmentHeader | None, segment: int, base: int, end: int, last_lsn: int) -> SegmentHeader:
@@ -196,8 +194,7 @@ def _replay_segment(
     disk: Disk, segment: int, known_end: int | None, last_lsn: int, sink: Sink
 ) -> tuple[int, int, bytes]:
     """Replay a segment, and return its end offset, the newest LSN and any discarded torn tail."""
-    file = disk.open(segment_name(segment))
-    try:
+    with closing(disk.open(segment_name(segment))) as file:
         end = HEADER_BYTES
         for record in read_records(file, segment, file.size if known_end is None else known_end):
             _replay_record(segment, record, last_lsn, sink)
@@ -209,8 +206,6 @@ def _replay_segment(
             torn = file.read(end, file.size - end)
             _check_tail(torn, segment, end)
         return end, last_lsn, torn
-    finally:
-        file.close()
 
 
 def _replay_record(segment: int, record: LogRecord, last_lsn: int, sink: Sink) -> None:

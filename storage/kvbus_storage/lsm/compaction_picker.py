@@ -63,8 +63,8 @@ class Compaction:
 
     runs: list[list[Table]]
     output_level: int
-    drops_tombstones: bool
-    is_trivial_move: bool
+    drops_tombstones: bool = False
+    is_trivial_move: bool = False
     run: int = 0
     tombstones: int = 0
     newer_runs: Sequence[Sequence[Table]] = ()
@@ -241,9 +241,7 @@ class CompactionPicker:
                 longest = longest if is_excluded else max(longest, list(consecutive), key=len)
             if len(longest) > 1 and len(longest) >= self.options.level0_runs:
                 inputs = [tables for _, tables in longest]
-                yield Compaction(
-                    runs=inputs, output_level=0, run=longest[0][0], drops_tombstones=False, is_trivial_move=False
-                )
+                yield Compaction(runs=inputs, output_level=0, run=longest[0][0])
 
     def _merge(self, levels: Levels, merge: Merge, manual: ManualCompaction | None) -> Compaction:
         if merge.newest_runs is not None:
@@ -339,9 +337,7 @@ def _within_level0(levels: Levels, interval: Interval, newest_runs: int) -> Comp
     first, last = _bounds([table for tables in inputs for table in tables])
     # The output takes the lowest number above its older data. The intervals thus share runs, which keeps them few.
     older = next((run.number for run in runs[end:] if run.overlapping(first, last)), 0)
-    return Compaction(
-        runs=inputs, output_level=0, run=older + 1, drops_tombstones=False, is_trivial_move=False, is_tiered=True
-    )
+    return Compaction(runs=inputs, output_level=0, run=older + 1, is_tiered=True)
 
 
 def _with_deleted_ranges(levels: Levels, excluded: Collection[int]) -> Compaction | None:
@@ -350,9 +346,7 @@ def _with_deleted_ranges(levels: Levels, excluded: Collection[int]) -> Compactio
         for table in run.tables if run.level else ():
             if table.deleted_ranges and table.number not in excluded:
                 older = _overlaps_deeper_level(levels, run.level, table.first_key, table.last_key)
-                return Compaction(
-                    runs=[[table]], output_level=run.level, drops_tombstones=not older, is_trivial_move=False
-                )
+                return Compaction(runs=[[table]], output_level=run.level, drops_tombstones=not older)
     return None
 
 

@@ -7,8 +7,8 @@ the pages of a transfer as tables. See :mod:`kvbus.store.sorted_load` for its co
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from operator import lt
@@ -45,37 +45,15 @@ class Ingestion:
     is_empty: Callable[[], bool]
     done: Callable[[Exception | None], object]
 
-
-class IngestionQueue:
-    """The queue of ingestion requests that are waiting for the worker."""
-
-    def __init__(self) -> None:
-        self._queue: deque[Ingestion] = deque()
-
-    def __len__(self) -> int:
-        return len(self._queue)
-
-    def add(self, ingestion: Ingestion) -> None:
-        self._queue.append(ingestion)
-
-    def ranges(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the first and last key of each queued file."""
-        for ingestion in self._queue:
-            yield from ingestion.ranges
-
-    def pop(self) -> Ingestion | None:
-        """Dequeue and return the next request.
-
-        If its key ranges are not empty or cannot be read, fail the request and return None.
-        """
-        ingestion = self._queue.popleft()
+    def admit(self) -> bool:
+        """Return whether the key ranges are empty. If they are not, or cannot be read, fail the request."""
         try:
-            if ingestion.is_empty():
-                return ingestion
-            raise ConfigError(f"{', '.join(ingestion.files)}: there are keys in their range; drop the range first")
+            if self.is_empty():
+                return True
+            raise ConfigError(f"{', '.join(self.files)}: there are keys in their range; drop the range first")
         except (ConfigError, CorruptionError) as error:
-            ingestion.done(error)
-            return None
+            self.done(error)
+            return False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,26 +82,20 @@ def key_range(disk: Disk, name: str) -> tuple[bytes, bytes]:
         CorruptionError: The footer or the index is corrupt.
         FileNotFoundError: The file does not exist.
     """
-    file = disk.open(name)
-    try:
+    with closing(disk.open(name)) as file:
         index = read_index(file, read_footer(file, name), name)
-    finally:
-        file.close()
     return index.first_key, index.last_key
 
 
 def _chunks(disk: Disk, names: Sequence[str]) -> Iterator[Chunk]:
     last = b""
     for name in names:
-        file = disk.open(name)
-        try:
+        with closing(disk.open(name)) as file:
             for keys, records in table_chunks(file, read_index(file, read_footer(file, name), name), name):
                 if (last and keys[0] <= last) or any(low >= high for low, high in pairwise(keys)):
                     raise CorruptionError("the keys are not in ascending order", name, 0)
                 last = keys[-1]
                 yield keys, records
-        finally:
-            file.close()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

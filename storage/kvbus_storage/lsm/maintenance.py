@@ -48,7 +48,6 @@ from kvbus_storage.lsm.garbage_samples import GarbageSamples
 from kvbus_storage.lsm.ingestion import (
     FIRST_LOAD_LEVEL,
     Ingestion,
-    IngestionQueue,
     IngestTask,
     LoadTask,
     ingest,
@@ -136,7 +135,7 @@ class Maintenance:
         self._compacting_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
         self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
-        self._ingestions = IngestionQueue()
+        self._ingestions: deque[Ingestion] = deque()
         self._loads: deque[Batch] = deque()
         self._sweeper = Sweeper(disk, log, catalog)
         self.manual_compaction: ManualCompaction | None = None
@@ -406,8 +405,8 @@ class Maintenance:
     def _ingest_next(self) -> bool:
         if not self._ingestions or self._memtables.frozen or self.must_flush_first or not self._can_submit():
             return False
-        ingestion = self._ingestions.pop()
-        if ingestion is None:
+        ingestion = self._ingestions.popleft()
+        if not ingestion.admit():
             return False
         # The output tables record the newest LSN. Sync the log, so that this LSN is not reused after a power failure.
         self._log.sync()
@@ -422,12 +421,12 @@ class Maintenance:
         """
         active = self._memtables.active
         return active.tombstones > 0 and any(
-            active.has_tombstone_in(first, last) for first, last in self._ingestions.ranges()
+            active.has_tombstone_in(first, last) for each in self._ingestions for first, last in each.ranges
         )
 
     def ingest(self, ingestion: Ingestion) -> None:
         """Queue an ingestion, which starts as soon as the worker is available."""
-        self._ingestions.add(ingestion)
+        self._ingestions.append(ingestion)
         self._start_next_job()
 
     @property
@@ -531,9 +530,8 @@ class Maintenance:
             OSError: The disk is full or has failed.
         """
         self._catalog.ensure_manifest()
-        records = {
-            key: record for key, record in frozen.memtable.items() if record is not TOMBSTONE or self._has_tables()
-        }
+        has_tables = bool(self._catalog.levels.runs)
+        records = {key: record for key, record in frozen.memtable.items() if record is not TOMBSTONE or has_tables}
         output = replace(self._output(frozen.lsn, level=0), give_way=keep_on)
         metas = write_tables(self._disk, in_chunks(records), output)
         self._install_flush(frozen, metas)
@@ -560,9 +558,6 @@ class Maintenance:
             return False
         is_idle = not self._installer.is_busy and self._log.running and self.throttle.may_start_job()
         return is_idle and self._installer.is_ready()
-
-    def _has_tables(self) -> bool:
-        return bool(self._catalog.levels.runs)
 
     def _output(self, lsn: int, *, level: int) -> OutputPlan:
         options = self._log.options
@@ -721,7 +716,7 @@ class Maintenance:
         if not self._log.running:
             return
         if isinstance(outcome, Exception):
-            self._sweeper.requeue(task)
+            self._catalog.obsolete_files += task.names
             self._installer.record_failure("removing files", outcome)
             return
         self._sweeper.on_done(task, recycles_segments=outcome)

@@ -94,7 +94,8 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
     # An earlier process may have left its last edit only in the page cache, and recovery will act on that edit.
     for number in numbers:
         disk.sync(manifest_name(number))
-    if numbers == [1] and not any(table_number(name) is not None for name in names) and _was_being_created(disk):
+    has_tables = any(table_number(name) is not None for name in names)
+    if numbers == [1] and not has_tables and _was_being_created(disk):
         return 0, []
     errors: dict[str, CorruptionError] = {}
     for number in reversed(numbers):
@@ -109,8 +110,7 @@ def read_manifest(disk: Disk) -> tuple[int, list[VersionEdit]]:
         return number, edits
     if errors:
         raise next(iter(errors.values()))
-    tables = [name for name in names if table_number(name) is not None]
-    if tables:
+    if has_tables:
         raise CorruptionError(f"the manifest is missing, though there are tables. {_ADVICE}", MISSING, 0)
     return 0, []
 
@@ -147,14 +147,10 @@ def make_current(disk: Disk, number: int) -> None:
         OSError: The disk is full or has failed. Either this manifest or the previous one is current.
     """
     disk.sync_folder()
-    for name in (*other_manifests(disk, number), *markers(disk.list())):
+    others = [name for name in disk.list() if manifest_number(name) not in (None, number)]
+    for name in (*others, *markers(disk.list())):
         disk.remove(name)
     disk.sync_folder()
-
-
-def other_manifests(disk: Disk, number: int) -> list[str]:
-    """Return the names of all manifests except ``number``."""
-    return [name for name in disk.list() if manifest_number(name) not in (None, number)]
 
 
 def combine_edits(edits: Iterable[VersionEdit]) -> VersionEdit:

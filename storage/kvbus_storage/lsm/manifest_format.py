@@ -12,14 +12,13 @@ from struct import Struct
 from struct import error as struct_error
 
 from kvbus.core.columns import ColumnError, pack_column, unpack_full_column
-from kvbus_storage.checksum import extend
+from kvbus_storage.checksum import HEADER_PREFIX, checked_fields, extend, with_prefix
 from kvbus_storage.file_names import NumberedNames
-from kvbus_storage.format_error import FormatError, VersionError
+from kvbus_storage.format_error import FormatError
 from kvbus_storage.table.writer import TableMeta
 
 VERSION = 1
 _MAGIC = b"KVBUSMAN"
-_PREFIX = Struct("<8sI")
 _HEADER = Struct("<IQ")
 _RECORD = Struct("<II")
 _POSITION = Struct("<QQ")
@@ -28,7 +27,7 @@ _TABLE = Struct("<BQQQQQQQ")
 _NUMBER = Struct("<Q")
 _ADD, _REMOVE, _HIDE, _GUARDS, _LOG, _APPLIED = 1, 2, 3, 4, 5, 6
 
-HEADER_BYTES = _PREFIX.size + _HEADER.size
+HEADER_BYTES = HEADER_PREFIX.size + _HEADER.size
 RECORD_HEAD_BYTES = _RECORD.size
 
 _MARKER = compile_pattern(r"synced-([0-9]+)-([0-9]+)")
@@ -90,8 +89,7 @@ def lost_edit_problem(names: Iterable[str], manifest: int, end: int) -> str | No
 
 def encode_header(number: int) -> bytes:
     """Encode a manifest's header (24 bytes)."""
-    body = _HEADER.pack(VERSION, number)
-    return _PREFIX.pack(_MAGIC, extend(0, body)) + body
+    return with_prefix(_MAGIC, _HEADER.pack(VERSION, number))
 
 
 def check_header(data: bytes, number: int) -> None:
@@ -101,15 +99,7 @@ def check_header(data: bytes, number: int) -> None:
         FormatError: The header is truncated, fails its checksum or belongs to another manifest.
         VersionError: A newer version of kvbus wrote the header.
     """
-    if len(data) < HEADER_BYTES:
-        raise FormatError("is cut short")
-    magic, crc = _PREFIX.unpack_from(data)
-    body = data[_PREFIX.size : HEADER_BYTES]
-    if magic != _MAGIC or crc != extend(0, body):
-        raise FormatError("fails its check")
-    version, actual_number = _HEADER.unpack(body)
-    if version != VERSION:
-        raise VersionError(f"has version {version}")
+    (actual_number,) = checked_fields(data, _MAGIC, _HEADER, VERSION)
     if actual_number != number:
         raise FormatError(f"belongs to manifest {actual_number}")
 
@@ -165,65 +155,38 @@ def decode_edit(payload: bytes) -> VersionEdit:
     at = 0
     try:
         while at < len(payload):
-            at = _DECODERS[payload[at]](payload, at + 1, edit)
+            at = _decode_change(payload[at], payload, at + 1, edit)
     except (KeyError, ColumnError, struct_error, ValueError) as error:
         raise FormatError(f"is not an edit: {error!r}") from error
     return edit
 
 
-def _decode_added(payload: bytes, at: int, edit: VersionEdit) -> int:
-    level, run, number, size_bytes, data_bytes, entries, tombstones, lsn = _TABLE.unpack_from(payload, at)
-    (first_key, last_key), at = unpack_full_column(payload, at + _TABLE.size)
-    meta = TableMeta(
-        number=number,
-        size_bytes=size_bytes,
-        data_bytes=data_bytes,
-        entries=entries,
-        tombstones=tombstones,
-        lsn=lsn,
-        first_key=first_key,
-        last_key=last_key,
-    )
-    edit.added.append(AddedTable(level, run, meta))
+def _decode_change(tag: int, payload: bytes, at: int, edit: VersionEdit) -> int:
+    """Add the change whose fields start at ``at`` to ``edit``, and return the offset just past it."""
+    if tag == _ADD:
+        level, run, number, size_bytes, data_bytes, entries, tombstones, lsn = _TABLE.unpack_from(payload, at)
+        (first_key, last_key), at = unpack_full_column(payload, at + _TABLE.size)
+        meta = TableMeta(number, size_bytes, data_bytes, entries, tombstones, lsn, first_key, last_key)
+        edit.added.append(AddedTable(level, run, meta))
+    elif tag == _REMOVE:
+        edit.removed += _NUMBER.unpack_from(payload, at)
+        at += _NUMBER.size
+    elif tag == _HIDE:
+        (number,) = _NUMBER.unpack_from(payload, at)
+        (start, end), at = unpack_full_column(payload, at + _NUMBER.size)
+        edit.deleted_ranges.append((number, start, end))
+    elif tag == _GUARDS:
+        edit.guards, at = unpack_full_column(payload, at)
+    elif tag == _LOG:
+        edit.base, edit.flushed_lsn = _PAIR.unpack_from(payload, at)
+        at += _PAIR.size
+    elif tag == _APPLIED:
+        group, index = _PAIR.unpack_from(payload, at)
+        edit.applied[group] = index
+        at += _PAIR.size
+    else:
+        raise KeyError(tag)
     return at
-
-
-def _decode_removed(payload: bytes, at: int, edit: VersionEdit) -> int:
-    edit.removed.append(_NUMBER.unpack_from(payload, at)[0])
-    return at + _NUMBER.size
-
-
-def _decode_deleted_range(payload: bytes, at: int, edit: VersionEdit) -> int:
-    (number,) = _NUMBER.unpack_from(payload, at)
-    (start, end), at = unpack_full_column(payload, at + _NUMBER.size)
-    edit.deleted_ranges.append((number, start, end))
-    return at
-
-
-def _decode_guards(payload: bytes, at: int, edit: VersionEdit) -> int:
-    edit.guards, at = unpack_full_column(payload, at)
-    return at
-
-
-def _decode_log(payload: bytes, at: int, edit: VersionEdit) -> int:
-    edit.base, edit.flushed_lsn = _PAIR.unpack_from(payload, at)
-    return at + _PAIR.size
-
-
-def _decode_applied(payload: bytes, at: int, edit: VersionEdit) -> int:
-    group, index = _PAIR.unpack_from(payload, at)
-    edit.applied[group] = index
-    return at + _PAIR.size
-
-
-_DECODERS = {
-    _ADD: _decode_added,
-    _REMOVE: _decode_removed,
-    _HIDE: _decode_deleted_range,
-    _GUARDS: _decode_guards,
-    _LOG: _decode_log,
-    _APPLIED: _decode_applied,
-}
 
 
 def _crc(number: int, offset: int, payload: bytes) -> int:

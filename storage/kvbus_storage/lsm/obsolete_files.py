@@ -66,10 +66,6 @@ class Sweeper:
             one_by_one=one_by_one,
         )
 
-    def requeue(self, task: SweepTask) -> None:
-        """Queue the task's files for the next sweep."""
-        self._catalog.obsolete_files += task.names
-
     def on_done(self, task: SweepTask, *, recycles_segments: bool) -> None:
         """Handle the result of :func:`sweep`."""
         if not recycles_segments:

@@ -123,7 +123,6 @@ class Reclaimer:
                     output_level=levels.runs[at].level,
                     run=levels.runs[at].number,
                     drops_tombstones=not _overlapping(levels.runs[at + 1 :], table, ()),
-                    is_trivial_move=False,
                     newer_runs=[run.tables for run in newer],
                     older_keys=older,
                 )

@@ -148,7 +148,7 @@ class Throttle:
         compaction, but is ignored if level 0 is too deep.
         """
         now = self._clock()
-        is_allowed = now >= self._rate_limited_until or depth >= _URGENT_DEPTH_FACTOR * self._options.level0_runs
+        is_allowed = now >= self._rate_limited_until or self.is_compaction_starved(depth)
         return is_allowed and now >= self._compaction_retry_at
 
 

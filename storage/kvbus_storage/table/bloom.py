@@ -8,6 +8,7 @@ Source: FORMATS.md, "Table"; Bloom, "Space/time trade-offs in hash coding with a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import repeat
 
 from mmh3 import hash128
@@ -29,13 +30,11 @@ def hash_keys(keys: Sequence[bytes]) -> Iterator[int]:
     return map(hash128, keys, repeat(0), repeat(True), repeat(True))
 
 
+@dataclass(slots=True, eq=False)
 class Filter:
     """The Bloom filter of a table. ``hashed in filter.bloom`` is false only if the table does not have the key."""
 
-    __slots__ = ("bloom",)
-
-    def __init__(self, bloom: Bloom) -> None:
-        self.bloom = bloom
+    bloom: Bloom
 
     @classmethod
     def of_hashes(cls, hashes: Sequence[int]) -> Filter:

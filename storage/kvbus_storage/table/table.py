@@ -18,6 +18,7 @@ from kvbus.core.keyspace import AFTER_KEYS
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.ports.disk import Disk, ReadFile
 from kvbus_storage.format_error import FormatError, VersionError
+from kvbus_storage.merge import Chunk
 from kvbus_storage.table.block import DataBlock
 from kvbus_storage.table.bloom import Filter
 from kvbus_storage.table.cache import BlockCache, Blocks
@@ -233,7 +234,7 @@ class Table:
     def is_cached(self, block: int) -> bool:
         return self._blocks[block] is not None
 
-    def entries(self, block: int) -> tuple[list[bytes], list[bytes]]:
+    def entries(self, block: int) -> Chunk:
         """Return a block's keys and records. This uses the cache but does not modify it.
 
         Raises:
@@ -242,7 +243,7 @@ class Table:
         cached = self._blocks[block]
         return (self._read_block(block) if cached is None else cached).entries()
 
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    def scan(self, start: bytes, end: bytes) -> Iterator[Chunk]:
         """Yield the entries with ``start <= key < end`` in order, in chunks.
 
         Raises:
@@ -260,7 +261,7 @@ class Table:
             if high < len(keys):
                 return
 
-    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[Chunk]:
         """Yield the entries with ``start <= key < end``, starting with the last chunk.
 
         The keys within a chunk ascend.
@@ -288,7 +289,7 @@ class Table:
         self._separators, self._bounds = index.separators, index.bounds
         return self._separators
 
-    def _entries_of(self, first: int, last: int) -> tuple[list[bytes], list[bytes]]:
+    def _entries_of(self, first: int, last: int) -> Chunk:
         """Return the entries of blocks ``first`` to ``last - 1``. Only a single-block read uses the cache."""
         if last - first == 1:
             return self.entries(first)
@@ -324,23 +325,19 @@ class CorruptTable(Table):
         self._error = copy(error)
 
     def find(self, key: bytes) -> bytes | None:
-        """Raise the error that occurred when the table was opened."""
         raise copy(self._error)
 
     def is_cached(self, block: int) -> bool:
         """Return False, because the table has no readable blocks."""
         return False
 
-    def entries(self, block: int) -> tuple[list[bytes], list[bytes]]:
-        """Raise the error that occurred when the table was opened."""
+    def entries(self, block: int) -> Chunk:
         raise copy(self._error)
 
-    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Raise the error that occurred when the table was opened."""
+    def scan(self, start: bytes, end: bytes) -> Iterator[Chunk]:
         raise copy(self._error)
 
-    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Raise the error that occurred when the table was opened."""
+    def scan_backwards(self, start: bytes, end: bytes) -> Iterator[Chunk]:
         raise copy(self._error)
 
 
@@ -402,7 +399,7 @@ def _read_table(file: ReadFile, meta: TableMeta, cache: BlockCache) -> Table:
     if (file.size, footer.number, footer.entries) != (meta.size_bytes, meta.number, meta.entries):
         raise CorruptionError("the table does not match its manifest entry", name, 0)
     index, blocks = _read_part(file, footer.index_offset, footer.index_end, name, "index", _counted)
-    bloom = _read_filter(file, footer, name)
+    bloom = _read_part(file, footer.filter_offset, footer.index_offset, name, "filter", Filter.decode)
     try:
         directory = read_directory(file, footer, name)
     except CorruptionError as error:
@@ -453,9 +450,7 @@ def read_section(file: ReadFile, section: Section, name: str) -> tuple[array[flo
     return _read_part(file, section.offset, section.offset + section.stored_bytes, name, "time index", decode)
 
 
-def read_entries(
-    file: ReadFile, bounds: array[int], first: int, last: int, name: str
-) -> tuple[list[bytes], list[bytes]]:
+def read_entries(file: ReadFile, bounds: array[int], first: int, last: int, name: str) -> Chunk:
     """Read the keys and records of blocks ``first`` to ``last - 1`` with a single read.
 
     Block i occupies the bytes from ``bounds[i]`` to ``bounds[i + 1]``.
@@ -480,10 +475,6 @@ def _decoded(stored: bytes, name: str, offset: int) -> DataBlock:
         return decode_data_block(stored)
     except FormatError as error:
         raise CorruptionError(f"the block {error}", name, offset) from error
-
-
-def _read_filter(file: ReadFile, footer: Footer, name: str) -> Filter:
-    return _read_part(file, footer.filter_offset, footer.index_offset, name, "filter", Filter.decode)
 
 
 def _read_part(file: ReadFile, begin: int, end: int, name: str, noun: str, decode: Callable[[bytes], Part]) -> Part:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import NamedTuple
 
 from kvbus.errors import ConfigError, CorruptionError
@@ -27,12 +28,9 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
     """
     size_bytes = 0
     try:
-        file = folder.open(name)
-        size_bytes = file.size
-        try:
+        with closing(folder.open(name)) as file:
+            size_bytes = file.size
             findings = check(file)
-        finally:
-            file.close()
     except VersionError as error:
         findings = Findings("", [Damage(None, f"the file {error}: a newer kvbus wrote it; check it with that version")])
     except CorruptionError as error:
@@ -68,13 +66,10 @@ def leftover(folder: Folder, name: str, kind: str, reason: str) -> FileReport:
 def size_of(folder: Folder, name: str) -> int:
     """Return the size of a file, or 0 if it cannot be opened."""
     try:
-        file = folder.open(name)
+        with closing(folder.open(name)) as file:
+            return file.size
     except OSError:
         return 0
-    try:
-        return file.size
-    finally:
-        file.close()
 
 
 def in_order(damage: Sequence[Damage]) -> list[Damage]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash, partition_of
@@ -52,6 +53,7 @@ class Explainer:
                 entry |= batch.paths.get(node, {})
             replicas.append(entry)
         record = merged[0]
+        is_equal = all(a == b for a, b in pairwise(responses.values()))
         folded: dict[str, object] = {}
         if keyspace.typed:
             # The read itself reports a state that cannot be decoded.
@@ -67,12 +69,7 @@ class Explainer:
             "required": batch.requirement.needed,
             "demanded": batch.requirement.is_strict,
             "replicas": replicas,
-            "merge": "one answer" if len(responses) == 1 else "equal" if _equal(responses) else "merged",
+            "merge": "one answer" if len(responses) == 1 else "equal" if is_equal else "merged",
             "siblings": 0 if record is None else live_count(record, wall_ms),
             "guarantee": self._guarantee(batch, keyspace),
         }
-
-
-def _equal(responses: dict[NodeIndex, list[bytes | None]]) -> bool:
-    columns = list(responses.values())
-    return all(column == columns[0] for column in columns[1:])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container, Generator
+from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple, TypeAlias
@@ -78,6 +79,7 @@ _KEEPALIVE_SECONDS, _TIMEOUT_SECONDS = 1.0, 5.0
 """The interval between keep-alives to a peer that awaits a response, and the timeout for a silent peer."""
 
 
+@dataclass(slots=True, eq=False)
 class _Task:
     """A running task.
 
@@ -86,31 +88,21 @@ class _Task:
     alive. The task is not resumed before ``paused_until``. ``is_fetching`` is true if it has requested pages.
     """
 
-    __slots__ = (
-        "awaited_peer",
-        "is_fetching",
-        "keepalive_sent_at",
-        "kind",
-        "last_activity_at",
-        "name",
-        "paused_until",
-        "peer",
-        "request_id",
-        "resume",
-        "sync_deadline",
-        "work",
-    )
+    name: str
+    peer: NodeIndex
+    work: Work
+    kind: WorkKind
+    request_id: int | None
+    awaited_peer: NodeIndex = field(init=False)
+    resume: Callable[[], PeerRequest | None] = field(init=False)
+    last_activity_at: float = 0.0
+    keepalive_sent_at: float = 0.0
+    paused_until: float = 0.0
+    is_fetching: bool = False
+    sync_deadline: float = inf
 
-    def __init__(self, name: str, peer: NodeIndex, work: Work, kind: WorkKind, request_id: int | None) -> None:
-        self.name = name
-        self.peer = self.awaited_peer = peer
-        self.work = work
-        self.kind = kind
-        self.request_id = request_id
-        self.last_activity_at = self.keepalive_sent_at = self.paused_until = 0.0
-        self.is_fetching = False
-        self.sync_deadline = inf
-        self.resume: Callable[[], PeerRequest | None] = partial(next, work)
+    def __post_init__(self) -> None:
+        self.awaited_peer, self.resume = self.peer, partial(next, self.work)
 
 
 class BackgroundTasks:
