@@ -27,7 +27,6 @@ class EarlyFrames:
         self.held: dict[NodeIndex, tuple[float, list[bytes]]] = {}
 
     def record_connection(self, peer: NodeIndex, now: float) -> None:
-        """Record that ``peer`` has connected to this node."""
         self.held.setdefault(peer, (now + _HOLD_SECONDS, []))
 
     def step(self, tick: Tick, out: Effects) -> Tick:

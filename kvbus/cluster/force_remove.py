@@ -92,7 +92,6 @@ def _directory_report(
 
 
 def local_report(epoch: int, modes: Mapping[str, Mode], *, is_full: bool = False) -> Report:
-    """Return this node's report."""
     is_rebuilding = any(mode.data_state() is DataState.REBUILDING for mode in modes.values())
     # At most one mode has Raft groups.
     states = [mode.replica_states() for mode in modes.values()]
@@ -143,7 +142,6 @@ class ForceRemoval:
                 send(node, query_frame(self.query_id))
 
     def record_report(self, member: NodeIndex, report: Report, now: float) -> None:
-        """Record a member's report."""
         self._reports[member] = now, report
 
     def forget(self, member: NodeIndex) -> None:

@@ -406,7 +406,6 @@ class Paxos:
 
 
 def announcement_frame(document: Document) -> bytes:
-    """Return the frame that announces a chosen document."""
     return bytes([DOCUMENT]) + document.encode()
 
 

@@ -42,7 +42,6 @@ class SelfRemoval:
         return True
 
     def record_response(self, member: NodeIndex) -> None:
-        """Record that a member has responded."""
         self._responded |= 1 << member
 
     def apply(self, document: Document) -> Document | None:

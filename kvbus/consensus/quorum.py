@@ -48,5 +48,4 @@ class VoteTally:
         return 2 * (len(self._granted) if has_all else voters) > self._member_count
 
     def has_granted(self, member: int) -> bool:
-        """Return whether the member has granted its vote."""
         return member in self._granted

@@ -45,7 +45,6 @@ class Locator:
         self._last = topology.partitions - 1
 
     def engine_key(self, key: bytes) -> bytes:
-        """Return the engine key of one user key."""
         tag = tag_of(self.keyspace.placement, key) if self._is_tagged else key
         return self._heads[_hash128(self._prefix + tag) >> self._shift & self._last] + key
 

@@ -27,7 +27,6 @@ DEFAULT_QUORUM = "quorum"
 
 
 def mask_of(nodes: Sequence[NodeIndex]) -> NodeMask:
-    """Return the nodes as a bit mask."""
     mask = 0
     for node in nodes:
         mask |= 1 << node

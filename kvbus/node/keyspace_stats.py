@@ -28,7 +28,6 @@ def history_sizes(modes: Iterable[Mode]) -> dict[str, HistorySize]:
 
 
 def keyspace_stats(loads: Mapping[str, Load], engine: Engine, keyspaces: Mapping[str, Keyspace]) -> dict[str, int]:
-    """Return the keyspaces' part of the reply to ``stats``."""
     stats = {stat_name(name, "stored_kib"): size >> 10 for name, size in stored_bytes(engine, keyspaces).items()}
     for name, load in loads.items():
         stats[stat_name(name, "operations_total")] = sum(load.operations.values())

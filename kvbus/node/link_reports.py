@@ -26,7 +26,6 @@ class LinkReports:
         self._changes = 0
 
     def wait(self, request: NodeRequest, tick: Tick, out: Effects) -> None:
-        """Handle an ``await_links`` request."""
         call = request.call
         if not isinstance(call.origin, ClientOrigin):
             raise BadRequest("await_links cannot be relayed")

@@ -77,16 +77,11 @@ class ProcessWorker:
 
     @property
     def give_way(self) -> CpuYield:
-        """The callable that a job invokes between small units of work to yield the CPU.
-
-        See :class:`kvbus.ports.worker.Worker`.
-        """
         return CpuYield()
 
     def submit(
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
-        """Run ``job(argument)`` in the worker process. See :meth:`kvbus.ports.worker.Worker.submit`."""
         try:
             if self._pool is None:
                 _silence_tracker()

@@ -34,15 +34,12 @@ class MonotonicTimeZone(tzinfo):
         return self.now()
 
     def utcoffset(self, moment: datetime | None) -> timedelta:
-        """Return a zero offset."""
         return timedelta()
 
     def dst(self, moment: datetime | None) -> timedelta:
-        """Return a zero offset."""
         return timedelta()
 
     def tzname(self, moment: datetime | None) -> str:
-        """Return the zone's name."""
         return "steady"
 
 
@@ -113,7 +110,6 @@ class Scheduler:
             self._scheduler.modify_job(name, next_run_time=self._time.now())
 
     def stop(self) -> None:
-        """Stop starting new runs."""
         self._is_stopped = True
         # Pause first, because APScheduler shuts down only in a later iteration of the event loop. Until then it could
         # submit a run, which the shutdown would cancel and log as an error.

@@ -51,7 +51,6 @@ class BackgroundWriter(RawIOBase):
         Thread(target=self._write_loop, name="standard error", daemon=True).start()
 
     def writable(self) -> bool:
-        """Return True."""
         return True
 
     def fileno(self) -> int:
@@ -59,7 +58,6 @@ class BackgroundWriter(RawIOBase):
         return self._descriptor
 
     def isatty(self) -> bool:
-        """Return whether the destination is a terminal."""
         return os.isatty(self._target)
 
     def write(self, data: ReadableBuffer, /) -> int:

@@ -33,7 +33,6 @@ class Refusal:
         self._after_id = dumps({"ok": False, "error": error_map(error)})[1:]
 
     def reply_to(self, encoded_id: bytes) -> bytes:
-        """Encode the reply for one request."""
         return b"".join((_ID_OF_THREE, encoded_id, self._after_id))
 
 

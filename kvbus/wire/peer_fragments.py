@@ -49,7 +49,6 @@ class FragmentSize:
 
 
 def fragments_of(frames: Sequence[bytes], now: float, size: int = FRAGMENT_BYTES) -> Iterator[bytes]:
-    """Yield the FRAGMENT frames that carry ``frames``."""
     head = _FRAGMENT_HEAD.pack(FRAGMENT, int(now * 1000))
     fits = len(frames) <= MAX_FRAMES and sum(map(len, frames)) <= MAX_FRAME_BYTES
     for message in [frames] if fits else [[frame] for frame in frames]:
@@ -57,7 +56,6 @@ def fragments_of(frames: Sequence[bytes], now: float, size: int = FRAGMENT_BYTES
 
 
 def encode_congestion(delay_seconds: float) -> bytes:
-    """Encode a CONGESTION frame."""
     return CONGESTION + min(int(delay_seconds * 1000), 0xFFFFFFFF).to_bytes(4, "little")
 
 

@@ -46,7 +46,6 @@ Route = tuple[str, int, int, int]
 def encode_direct_get(
     number: int, keyspace: str, key: bytes, epoch: int, nodes: tuple[int, ...], previous_us: int | None, counted: bool
 ) -> bytes:
-    """Return the request's body."""
     before_key, after_key = fields_before_key(DIRECT_GET, keyspace, len(key)), _fields_after_key(epoch, nodes)
     first_byte = _MAP_OF_SIX
     if previous_us is not None:

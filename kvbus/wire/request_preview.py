@@ -70,7 +70,6 @@ def _preview_of(fields: dict[str, object], keyspaces: Container[str]) -> Preview
 
 
 def keys_in(body: bytes) -> list[bytes]:
-    """Return the keys that a request names."""
     try:
         fields = decode_large_map(body) if len(body) > LARGE_BYTES else decode_map(body)
     except (CborError, TooLarge):

@@ -22,40 +22,32 @@ class LoggedEngine(Generic[Log]):
 
     @property
     def raft_log(self) -> SegmentRaftLog:
-        """The Raft groups' logs, which are stored alongside the data."""
         return self._raft_log
 
     @property
     def reserve(self) -> DiskReserve:
-        """The state of the disk reserve."""
         return self._log.reserve
 
     @property
     def compresses(self) -> bool:
-        """Whether the engine compresses its data on disk."""
         return self._log.options.compression != "none"
 
     @property
     def read_only(self) -> bool:
-        """Whether the engine currently rejects writes because of a full disk or a write stall."""
         return self._log.read_only
 
     @property
     def applied_lsn(self) -> Lsn:
-        """The LSN of the newest batch that is visible to reads."""
         return self._log.applied_lsn
 
     @property
     def durable_lsn(self) -> Lsn:
-        """The LSN of the newest batch that is durable according to the durability setting."""
         return self._log.durable_lsn
 
     @property
     def synced_lsn(self) -> Lsn:
-        """The LSN of the newest batch that survives a power failure, regardless of the durability setting."""
         return self._log.synced_lsn
 
     @property
     def recovered_lsn(self) -> Lsn:
-        """The LSN of the newest batch that recovery found."""
         return self._log.recovered_lsn

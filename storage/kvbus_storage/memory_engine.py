@@ -115,13 +115,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return False
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         if not self._log.running:
             self._log.raise_not_running()
         return self._memtable.get(key)
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.raise_not_running()
         return self._memtable.multi_get(keys)
@@ -137,7 +135,6 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch for the log."""
         log = self._log
         if not log.running or log.read_only:
             log.check_writable()
@@ -145,30 +142,25 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return log.add(Kind.RECORD, encode_batch(keys, records) if encoded is None else encoded, undo)
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Delete ``keys`` and queue the deletion for the log."""
         self._log.check_writable()
         undo = self._memtable.delete(keys)
         return self._log.add(Kind.PURGE, encode_keys(keys), undo)
 
     def commit(self) -> Lsn:
-        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         self._memtable.index_new_keys()
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
             self._log.raise_not_running()
         return self._memtable.scan(start, end)
 
     def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
         if not self._log.running:
             self._log.raise_not_running()
         return iterate_all([self._memtable], Levels(), start, end, reverse=reverse)
 
     def iterate_chunks(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
-        """Yield the entries of :meth:`iterate` as lists of keys and of their records."""
         if not self._log.running:
             self._log.raise_not_running()
         return all_chunks([self._memtable], Levels(), start, end, reverse=reverse)
@@ -241,11 +233,9 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         """Ignore the callback, because this engine's memtable is never full."""
 
     def keyspace_bytes(self, spaces: Sequence[int]) -> list[int]:
-        """Return the size of each keyspace's keys and records."""
         return self._memtable.keyspace_bytes(spaces, self._partitions)
 
     def set_partitions(self, count: int) -> None:
-        """Count only the keys of this many partitions towards a keyspace's size."""
         self._partitions = count
 
     def set_quotas(self, quotas: Mapping[int, int]) -> None:
@@ -261,7 +251,6 @@ class MemoryEngine(LoggedEngine[CommitLog]):
         return stats | self._log.stats()
 
     def close(self) -> None:
-        """Commit, seal the log and close its files. Further calls are rejected, but closing is idempotent."""
         self._log.close()
 
     def _store(self, keys: Sequence[bytes], records: Sequence[bytes]) -> Undo:

@@ -30,14 +30,12 @@ class MemorySnapshot:
         self._old.index_new_keys()
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         record = self._old.get(key)
         if record is None:
             return self._memtable.get(key)
         return None if record is TOMBSTONE else record
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
         old, memtable = self._old, self._memtable
         while True:
             # Seek again for each chunk, because the memtables may change while the caller consumes one.
@@ -50,7 +48,6 @@ class MemorySnapshot:
             start = chunks[-1][0][-1] + b"\0"
 
     def close(self) -> None:
-        """Release the old records."""
         if self._preserve in self._memtable.before_change:
             self._memtable.before_change.remove(self._preserve)
         self._memtable = self._old = Memtable()

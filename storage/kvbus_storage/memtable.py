@@ -69,7 +69,6 @@ class Memtable:
 
     @property
     def memory_bytes(self) -> int:
-        """The approximate memory usage."""
         return self._data_bytes + _ENTRY_BYTES * len(self._records)
 
     @property
@@ -86,7 +85,6 @@ class Memtable:
         return map(self._records.get, keys, older)
 
     def contains_none_of(self, keys: Iterable[bytes]) -> bool:
-        """Return whether none of ``keys`` has an entry."""
         return self._records.keys().isdisjoint(keys)
 
     def add(self, key: bytes, record: bytes) -> int:

@@ -240,7 +240,6 @@ class EngineOptions:
 
     @property
     def row_cache_bytes(self) -> int:
-        """The memory budget of the row cache."""
         return self.memory_bytes // 4
 
     @property

@@ -82,25 +82,20 @@ class RaftArchive:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of the archived entries."""
         return sum(self._group_bytes.values())
 
     def groups(self) -> list[int]:
-        """Return the numbers of the groups that have archived entries."""
         return list(self._chunks)
 
     def retain_after(self, group: int, index: int) -> None:
-        """Archive the group's entries after ``index`` from now on, and discard the earlier ones."""
         self._retained_after[group] = index
         if group in self._chunks:
             self._discard(group, slice(bisect_right(self._chunks[group], index, key=_last_of)))
 
     def first_index(self, group: int) -> int | None:
-        """Return the index of the group's oldest archived entry, or None."""
         return self._chunks[group][0].previous + 1 if group in self._chunks else None
 
     def term(self, group: int, index: int) -> int | None:
-        """Return the term of an archived entry or of the entry just before them, or None."""
         following = self._chunk_with(group, index + 1)
         if following is not None and following.previous == index:
             return following.previous_term

@@ -180,15 +180,12 @@ class SegmentRaftLog:
         return sum(sum(map(len, log.entries[max(log.applied - log.offset, 0) :])) for log in self._groups.values())
 
     def groups(self) -> list[int]:
-        """Return the numbers of the groups that have state or entries, in ascending order."""
         return sorted(number for number, group in self._groups.items() if not group.is_empty())
 
     def hard_state(self, group: int) -> HardState:
-        """Return the group's term and vote."""
         return self._get(group).state
 
     def save_hard_state(self, group: int, state: HardState) -> Lsn:
-        """Store the group's term and vote."""
         log = self._get_for_write(group)
         before = log.state
 
@@ -199,15 +196,12 @@ class SegmentRaftLog:
         return self._add_state(group, log, undo)
 
     def first_index(self, group: int) -> int:
-        """Return the index of the group's first retained entry."""
         return self._get(group).offset + 1
 
     def last_index(self, group: int) -> int:
-        """Return the index of the group's last entry, or 0 if it has never had one."""
         return self._get(group).last
 
     def term(self, group: int, index: int) -> int:
-        """Return the term of a retained entry, or of the entry just before the first retained one."""
         log = self._get(group)
         position = index - log.offset
         if not 0 <= position <= len(log.terms):
@@ -215,14 +209,12 @@ class SegmentRaftLog:
         return log.terms[position - 1] if position else log.offset_term
 
     def entries(self, group: int, first: int, last: int) -> list[bytes]:
-        """Return the entries from ``first`` to ``last``, inclusive."""
         log = self._get(group)
         if first <= log.offset or last > log.last:
             raise IndexError(f"group {group} keeps entries {log.offset + 1} to {log.last}, not {first} to {last}")
         return log.entries[first - log.offset - 1 : last - log.offset]
 
     def append(self, group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> Lsn:
-        """Replace the group's log from index ``first`` onwards with ``entries``."""
         if len(terms) != len(entries):
             raise ValueError(f"{len(terms)} terms, {len(entries)} entries")
         log = self._get_for_write(group)
@@ -247,7 +239,6 @@ class SegmentRaftLog:
         return self._journal.add(Kind.RAFT_ENTRY, payload, undo)
 
     def trim(self, group: int, index: int, term: int) -> Lsn:
-        """Discard the entries up to ``index``, which a snapshot covers."""
         log = self._get_for_write(group)
         before = log.offset, log.offset_term, log.memory_only_index, list(log.terms), list(log.entries)
 
@@ -262,7 +253,6 @@ class SegmentRaftLog:
         return self._add_state(group, log, undo)
 
     def forget(self, group: int) -> Lsn:
-        """Delete the group's log and state."""
         log = self._get_for_write(group)
 
         def undo() -> None:
@@ -274,12 +264,10 @@ class SegmentRaftLog:
         return self._journal.add(Kind.RAFT_STATE, encode_state(RaftState(group, 0, 0, 0, 0, True)), undo)
 
     def applied_index(self, group: int) -> int:
-        """Return the index of the group's last applied entry."""
         log = self._groups.get(group)
         return 0 if log is None else log.applied
 
     def apply(self, group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> Lsn:
-        """Store the writes of the committed entries up to ``index``."""
         log = self._get(group)
         if index <= log.applied:
             raise IndexError(f"group {group} has applied up to {log.applied}; index {index} must be higher")

@@ -318,13 +318,11 @@ class PeerHealth:
         return self._links[peer].median_seconds
 
     def mark(self, impairment: Impairment, peers: NodeMask) -> None:
-        """Record that exactly ``peers`` have ``impairment``."""
         self.marked[impairment], self._impaired = peers, 0
         for mask in self.marked.values():
             self._impaired |= mask
 
     def mark_peer(self, impairment: Impairment, peer: NodeIndex, *, is_impaired: bool) -> None:
-        """Record whether ``peer`` has ``impairment``."""
         self.mark(impairment, self.marked[impairment] & ~(1 << peer) | is_impaired << peer)
 
     def is_hung(self, peer: NodeIndex) -> bool:
@@ -340,7 +338,6 @@ class PeerHealth:
         return self.marked[Impairment.SLOW]
 
     def without_slow(self, nodes: NodeMask) -> NodeMask:
-        """Return those of ``nodes`` that are not slow."""
         return nodes & ~self.marked[Impairment.SLOW]
 
     def has_full_peer(self) -> bool:
@@ -384,7 +381,6 @@ class PeerHealth:
         return self.marked.copy(), self.on_probation
 
     def report(self, members: NodeMask) -> HealthReport:
-        """Return this node's report on ``members``."""
         slow = self._up & self.marked[Impairment.SLOW]
         return HealthReport(members & ~self._up, members & self.hung, members & slow, members & self.on_probation)
 

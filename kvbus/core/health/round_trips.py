@@ -24,7 +24,6 @@ class RoundTrips(Generic[_Node]):
         self._shortest: dict[_Node, float] = {}
 
     def record(self, node: _Node, seconds: float) -> None:
-        """Record a round trip."""
         self._latest[node], self._shortest[node] = seconds, min(seconds, self._shortest.get(node, inf))
 
     def forget(self, node: _Node) -> None:

@@ -21,7 +21,6 @@ Rule = Callable[[int, int], bool]
 
 
 def allow_all(partition: int, node: int) -> bool:
-    """Allow every move."""
     return True
 
 

@@ -97,7 +97,6 @@ class _LanePlacement:
         self._quotas = group.plan.quotas if self._is_first else self._quotas_by_lane()
 
     def run(self) -> Assignment:
-        """Return the finished assignment."""
         self._fill_rest(self._fill_lanes(self._lane_sizes()))
         if not self._is_first:
             self._balance_heads()

@@ -19,7 +19,6 @@ Layouts = Mapping[str, str]
 
 
 def layouts_of(keyspaces: Mapping[str, Keyspace]) -> dict[str, str]:
-    """Return the layouts of a file that defines ``keyspaces``."""
     return {name: keyspace.layout for name, keyspace in keyspaces.items()}
 
 

@@ -84,7 +84,6 @@ class LossReport(NamedTuple):
         return sorted({*self.refused} - {*self.surviving})
 
     def stats(self) -> dict[str, int]:
-        """Return the gauges by name."""
         return {
             "lost_partitions": len({*self.refused, *self.emptied}),
             "incomplete_partitions": len({*self.incomplete, *self.weakened}),

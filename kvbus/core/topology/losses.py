@@ -108,7 +108,6 @@ class Losses:
         return sorted({*self.emptied, *in_groups})
 
     def to_fields(self) -> dict[str, object]:
-        """Return the JSON form."""
         return {
             "groups": [
                 [group, loss.outcome, loss.epoch, sorted(loss.directories.items()), *loss[3:]]

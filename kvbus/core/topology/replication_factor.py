@@ -83,7 +83,6 @@ def needs_quorums(replicas: ReplicationFactor, dcs: Iterable[str]) -> bool:
 
 
 def document_needs_quorums(document: Document) -> bool:
-    """Return :func:`needs_quorums` for the current members of ``document``."""
     members = (document.entries[node].member for node in document.current_members())
     return needs_quorums(document.replicas, (member.dc for member in members if not member.witness))
 

@@ -101,7 +101,6 @@ class Flow:
         self._written_keys: dict[bytes, int] = {}
 
     def push(self, request: QueuedRequest) -> None:
-        """Add the newest request."""
         if not self.requests:
             self._was_empty = True
             if request.received_at >= self.check_at:

@@ -103,7 +103,6 @@ class RequestQueue:
         self.wake_at = self._sweep_at = -inf
 
     def begin_tick(self, now: float) -> None:
-        """Prepare for the requests of the next tick."""
         self.parser.now, self._room = now, self._tick_cost
         if self.count and now > self.wake_at:
             for window in self._windows.values():

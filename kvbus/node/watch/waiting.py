@@ -37,7 +37,6 @@ class PartitionPrefixes:
 
     @classmethod
     def of(cls, keyspace: Keyspace, partitions: Iterable[int]) -> PartitionPrefixes:
-        """Return the prefixes of ``partitions`` in ``keyspace``."""
         return cls(keyspace.engine_head(0)[:_KEYSPACE_PREFIX_BYTES], partition_mask(partitions))
 
     def __contains__(self, prefix: object) -> bool:
@@ -103,7 +102,6 @@ class WaitingWatches:
         heappush(self._timeouts, (watch.deadline, watch.id))
 
     def remove(self, watch: Watch) -> None:
-        """Remove a waiting watch."""
         client, prefix, mask = (
             watch.call.origin[0],
             watch.partition_prefixes.keyspace_prefix + watch.prefix,
@@ -125,12 +123,10 @@ class WaitingWatches:
             heapify(self._timeouts)
 
     def remove_client(self, client: bytes) -> None:
-        """Remove all watches of one connection."""
         for watch in list(self._by_client.get(client, {}).values()):
             self.remove(watch)
 
     def all(self) -> list[Watch]:
-        """Return all watches in the order of arrival."""
         return list(self._by_id.values())
 
     def matching(self, engine_keys: Iterable[bytes]) -> list[Watch]:
@@ -149,7 +145,6 @@ class WaitingWatches:
         return [matches[watch_id] for watch_id in sorted(matches)]
 
     def next_to_time_out(self) -> Watch | None:
-        """Return the watch with the earliest timeout."""
         timeouts = self._timeouts
         while timeouts and timeouts[0][1] not in self._by_id:
             heappop(timeouts)

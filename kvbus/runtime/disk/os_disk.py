@@ -44,7 +44,6 @@ class OsFolder:
 
     @property
     def root(self) -> str:
-        """The directory's absolute path."""
         return str(self._root)
 
     def is_in_place(self) -> bool:
@@ -55,7 +54,6 @@ class OsFolder:
             return False
 
     def free_bytes(self) -> int | None:
-        """Return the free space, or None if the file system does not report it."""
         try:
             usage = os.statvfs(self._root)
         except OSError:
@@ -63,7 +61,6 @@ class OsFolder:
         return usage.f_bavail * usage.f_frsize if usage.f_blocks else None
 
     def list(self, folder: str = "") -> list[str]:
-        """Return the sorted names of the files in ``folder``, or an empty list if it does not exist."""
         try:
             with os.scandir(self._path(folder)) as entries:
                 names = sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))
@@ -72,16 +69,13 @@ class OsFolder:
         return [name for name in names if folder or name not in (_LOCK_NAME, STAMP_NAME)]
 
     def read(self, path: str, offset: int = 0, size: int = -1) -> bytes:
-        """Read ``size`` bytes at ``offset``, or fewer at the end of the file. A size of -1 reads to the end."""
         with closing(self.open(path)) as file:
             return file.read(offset, max(file.size - offset, 0) if size < 0 else size)
 
     def open(self, path: str) -> OsReadFile:
-        """Open the file for reading."""
         return self._files.open(self._path(path))
 
     def create(self, path: str, *, fill_step_bytes: int = 0) -> OsAppendFile:
-        """Create a file for appending. See :meth:`kvbus.ports.disk.Disk.create`."""
         target = self._path(path)
         self._make_parent(target)
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -89,7 +83,6 @@ class OsFolder:
         return OsAppendFile(descriptor, fill_step_bytes)
 
     def blank(self, path: str, target: str, *, size_bytes: int) -> None:
-        """Overwrite the file with zeros and rename it to ``target``. See :meth:`kvbus.ports.disk.Disk.blank`."""
         # Rename the file to ``BLANK_NAME`` before zeroing it. Otherwise a retry after an interruption could zero a file
         # that is in use by then. Remove any leftover ``BLANK_NAME`` first, because a rename between two hard links to
         # the same file would keep both names.
@@ -104,12 +97,10 @@ class OsFolder:
             self._path(target).with_name(BLANK_NAME).unlink(missing_ok=True)
 
     def reuse(self, path: str, *, fill_step_bytes: int) -> OsAppendFile:
-        """Open a zero-filled file for appending. See :meth:`kvbus.ports.disk.Disk.reuse`."""
         descriptor = os.open(self._path(path), os.O_WRONLY | os.O_CLOEXEC)
         return OsAppendFile(descriptor, fill_step_bytes, preallocated_bytes=os.fstat(descriptor).st_size)
 
     def replace(self, path: str, data: bytes) -> None:
-        """Replace ``path`` atomically and durably: write a temporary file, fsync, rename, and fsync the directory."""
         target = self._path(path)
         temporary = target.with_name(target.name + _TEMPORARY_SUFFIX)
         self._make_parent(target)
@@ -129,7 +120,6 @@ class OsFolder:
         sync_folder(target.parent)
 
     def sync(self, path: str) -> None:
-        """Make the file's contents durable, even after a failed fsync. See :meth:`kvbus.ports.disk.Disk.sync`."""
         with open_descriptor(self._path(path), os.O_RDONLY) as descriptor:
             _sync_data(descriptor)
             if lost := dict(evict_lost_pages(descriptor)):
@@ -138,11 +128,9 @@ class OsFolder:
                 evict(descriptor, 0, 0)
 
     def sync_folder(self, folder: str = "") -> None:
-        """Make the directory entries of ``folder`` durable."""
         sync_folder(self._path(folder))
 
     def remove(self, path: str) -> None:
-        """Remove the file. See :meth:`kvbus.ports.disk.Disk.remove`."""
         with suppress(OSError):
             _free_space(self._path(path))
         self._path(path).unlink()
@@ -267,11 +255,9 @@ class OsAppendFile:
 
     @property
     def offset(self) -> int:
-        """The number of bytes written so far, which is the offset of the next append."""
         return self._offset
 
     def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end of the file, continuing after a short write."""
         end = self._offset + len(data)
         if end > self._step_end and self._zeros:
             self._step_end = end + len(self._zeros)
@@ -283,22 +269,18 @@ class OsAppendFile:
         self._offset = end
 
     def begin_sync(self) -> None:
-        """Start writeback of the appended bytes without waiting for it. See :class:`~kvbus.ports.disk.AppendFile`."""
         start_writeback(self._descriptor, self._writeback_end, self._offset - self._writeback_end)
         self._writeback_end = self._offset
 
     def sync(self) -> None:
-        """Make all appended bytes durable (fdatasync)."""
         _sync_data(self._descriptor)
 
     def cut_back(self, offset: int) -> None:
-        """Truncate the file to ``offset`` and fsync it."""
         os.ftruncate(self._descriptor, offset)
         _sync_data(self._descriptor)
         self._offset = self._preallocated_end = self._step_end = self._writeback_end = offset
 
     def close(self, *, keeps_fill: bool = False) -> None:
-        """Close the file without an fsync. See :class:`~kvbus.ports.disk.AppendFile`."""
         try:
             if self._preallocated_end > self._offset and not keeps_fill:
                 # On btrfs, a truncation needs space. The zeros are harmless.

@@ -119,7 +119,6 @@ class OsReadFile:
         self._handle = files.acquire(path)
 
     def read(self, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at ``offset``, or fewer at the end of the file."""
         path, handle = self._path, self._handle
         if path is None:
             raise OSError(EBADF, "The file is closed")

@@ -43,7 +43,6 @@ class SyncThread:
         self._requests.put(sync)
 
     def wait(self) -> None:
-        """Block until the fsync has ended, and raise its error if it failed."""
         self._completions.get()
         self._is_worth_waiting = self.has_ended = False
         if self._error is not None:

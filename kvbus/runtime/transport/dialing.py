@@ -134,7 +134,6 @@ class Dialer:
             self._dial(self._endpoints[0])
 
     def close(self) -> None:
-        """Close the socket."""
         self._socket.disable_monitor()
         self._monitor.close(0)
         self._socket.close(0)

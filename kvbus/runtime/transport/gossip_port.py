@@ -37,7 +37,6 @@ class GossipPort:
         self.subscriptions[peer] = subscription
 
     def close_peer(self, peer: NodeIndex) -> None:
-        """Close the subscription to ``peer``."""
         self.subscriptions.pop(peer).dialer.close()
 
     def publish(self, topic: bytes, frame: bytes) -> None:
@@ -66,7 +65,6 @@ class GossipPort:
                 link.connected = False
 
     def close(self) -> None:
-        """Close every socket."""
         for subscription in self.subscriptions.values():
             subscription.dialer.close()
         self._publisher.close(0)

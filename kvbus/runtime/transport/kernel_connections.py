@@ -45,7 +45,6 @@ class Connection:
         return _local_port(self.descriptor) == port
 
     def received_bytes(self) -> int:
-        """Return the number of bytes that the connection has received."""
         return _received_bytes(self.descriptor)
 
     def pause(self) -> None:

@@ -95,7 +95,6 @@ class MessageLimit:
                     self._check(socket, silent, marks, now)
 
     def close(self) -> None:
-        """Close :attr:`descriptor`."""
         self._signaller.close()
         self._signals.close()
 

@@ -15,17 +15,14 @@ class CpPlugin:
 
     @property
     def name(self) -> str:
-        """The value of a keyspace's ``mode`` setting that selects this mode."""
         return MODE
 
     @property
     def frame_kinds(self) -> range:
-        """The peer frame kinds that belong to this mode."""
         return FRAME_KINDS
 
     @property
     def operations(self) -> Mapping[str, frozenset[str]]:
-        """The request kinds that this mode serves, each with the optional request fields that it supports."""
         return OPERATIONS
 
     @property
@@ -34,5 +31,4 @@ class CpPlugin:
         return TYPED_OPERATIONS
 
     def create(self, context: ModeContext) -> CpMode:
-        """Create the mode's state machine and recover its state from the engine."""
         return CpMode(context)

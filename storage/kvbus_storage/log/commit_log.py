@@ -495,7 +495,6 @@ class CommitLog(EngineState):
         self.applied_lsn = self.last_lsn = self.durable_lsn = self.synced_lsn = self._first_lsn = tail.last_lsn
 
     def forget_segments_before(self, base: int) -> None:
-        """Stop tracking the segments before ``base``."""
         assert base <= self.segment, "the newest segment is never deleted"
         self._closed_sizes = {segment: size for segment, size in self._closed_sizes.items() if segment >= base}
 

@@ -67,7 +67,6 @@ class Applied(NamedTuple):
 
 
 def encode_batch(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode a RECORD payload."""
     return pack_full_column(records, pack_full_column(keys))
 
 
@@ -125,7 +124,6 @@ def decode_range(payload: bytes) -> tuple[bytes, bytes]:
 
 
 def encode_entries(group: int, first: int, terms: Sequence[int], entries: Sequence[bytes]) -> bytes:
-    """Encode a RAFT_ENTRY payload."""
     count = len(terms)
     if count == 1:
         (entry,) = entries
@@ -147,7 +145,6 @@ def decode_entries(payload: bytes) -> RaftEntries:
 
 
 def encode_state(state: RaftState) -> bytes:
-    """Encode a RAFT_STATE payload."""
     return _STATE.pack(*state)
 
 
@@ -159,7 +156,6 @@ def decode_state(payload: bytes) -> RaftState:
 
 
 def encode_applied(group: int, index: int, keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-    """Encode an APPLIED payload."""
     return pack_full_column(records, pack_full_column(keys, _APPLIED_HEAD.pack(group, index)))
 
 

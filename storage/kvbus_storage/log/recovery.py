@@ -66,7 +66,6 @@ class LogTail:
 
     @property
     def segment_count(self) -> int:
-        """The number of segments."""
         return len(self.segment_sizes)
 
     @property

@@ -202,7 +202,6 @@ class Catalog:
             self.sync_queue.drain()
 
     def close(self) -> None:
-        """Close all files."""
         for table in self.levels.tables():
             table.close()
         if self._manifest is not None:

@@ -73,7 +73,6 @@ class Compaction:
 
     @property
     def tables(self) -> list[Table]:
-        """All input tables."""
         return [table for run in self.runs for table in run]
 
     @property

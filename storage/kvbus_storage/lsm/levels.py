@@ -38,7 +38,6 @@ class Run:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of the run's files."""
         return sum(table.meta.size_bytes for table in self.tables)
 
     def table_of(self, key: bytes) -> Table | None:

@@ -435,7 +435,6 @@ class Maintenance:
         return 0 if self._log.reserve.is_low or self._log.read_only else self._log.options.load_bytes
 
     def load(self, batch: Batch) -> None:
-        """Queue a batch of a sorted load."""
         self._loads.append(batch)
         self._load_next()
         self.update_throttle()
@@ -698,7 +697,6 @@ class Maintenance:
             self._start_next_job()
 
     def _start_next_job(self) -> None:
-        """Start the next job, if there is one."""
         self.measure_space()
         if not self.flush_next():
             self.start_next_non_flush()

@@ -54,7 +54,6 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the file."""
         return self._file.offset
 
     def append(self, edit: VersionEdit) -> None:

@@ -53,12 +53,10 @@ class Memtables:
 
     @property
     def memory_bytes(self) -> int:
-        """The approximate memory usage of all memtables."""
         return self.active.memory_bytes + self.immutable_bytes + sum(each.memory_bytes for each in self.to_free)
 
     @property
     def frozen_bytes(self) -> int:
-        """The memory usage of the frozen memtables."""
         return sum(each.memtable.memory_bytes for each in self.frozen)
 
     @property

@@ -22,7 +22,6 @@ from kvbus_storage.tombstone import TOMBSTONE
 
 
 def run_searches(memtables: Memtables, levels: Levels) -> list[RunSearch]:
-    """Return a :class:`RunSearch` for each run."""
     return [RunSearch(memtables, levels, position) for position in range(len(levels.runs))]
 
 

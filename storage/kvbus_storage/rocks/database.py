@@ -74,7 +74,6 @@ class Database:
         self._compaction: Thread | None = None
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         try:
             return cast("bytes | None", self._data.get(key))
         except Exception as error:
@@ -116,7 +115,6 @@ class Database:
             return DatabaseView(self._data.iter(), self.folder)
 
     def get_metadata(self, key: bytes) -> bytes | None:
-        """Return the metadata value at ``key``, or None."""
         with translating(self.folder):
             return cast("bytes | None", self._metadata.get(key))
 
@@ -252,7 +250,6 @@ class DatabaseView:
         self._reader: object = None
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         row = next(self.rows(key, key + b"\x00"), None)
         return None if row is None else row[1]
 

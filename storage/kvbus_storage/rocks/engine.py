@@ -44,7 +44,6 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         self._measure_space()
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         if not self._log.running:
             self._log.raise_not_running()
         changes = self._log.changes
@@ -57,7 +56,6 @@ class RocksEngine(LoggedEngine[RocksJournal]):
             raise
 
     def multi_get(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the records at ``keys`` in order, with None for each missing key."""
         if not self._log.running:
             self._log.raise_not_running()
         changes = self._log.changes
@@ -83,7 +81,6 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         encoded: bytes | None = None,
         previous: Sequence[bytes | None] | None = None,
     ) -> Lsn:
-        """Store ``records[i]`` at ``keys[i]`` and queue the batch."""
         self._log.check_writable()
         if len(keys) != len(records):
             raise ValueError(f"{len(keys)} keys, {len(records)} records")
@@ -91,24 +88,20 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return self._log.assign_lsn()
 
     def purge(self, keys: Sequence[bytes]) -> Lsn:
-        """Delete ``keys`` and queue the deletion."""
         self._log.check_writable()
         self._log.store(keys, [None] * len(keys))
         self._log.tombstones += len(keys)
         return self._log.assign_lsn()
 
     def commit(self) -> Lsn:
-        """Write all queued batches, fsync if the durability setting requires it, and return ``durable_lsn``."""
         return self._log.commit()
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order, as of the call."""
         if not self._log.running:
             self._log.raise_not_running()
         return _overlay(self._log.changes, self._database.rows(start, end), start, end)
 
     def iterate(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end``. The next write or commit invalidates the iterator."""
         if not self._log.running:
             self._log.raise_not_running()
         rows = self._database.rows_backwards(start, end) if reverse else self._database.rows(start, end)
@@ -121,7 +114,6 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return RocksSnapshot(self._log.applied_lsn, dict(self._log.changes), self._database.view())
 
     def range_bytes(self, start: bytes, end: bytes) -> int:
-        """Return the size of the tables whose keys all lie in a range."""
         return self._database.range_bytes(start, end)
 
     def drop_range(self, start: bytes, end: bytes) -> Lsn:
@@ -207,7 +199,6 @@ class RocksEngine(LoggedEngine[RocksJournal]):
         return stats | self._log.stats()
 
     def close(self) -> None:
-        """Commit, fsync and close the database. Further calls are rejected, but closing is idempotent."""
         if not self._is_closed:
             self._is_closed = True
             self._log.close()
@@ -237,18 +228,15 @@ class RocksSnapshot:
         self._view: DatabaseView | None = view
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the record at ``key``, or None."""
         if key in self._changes:
             return self._changes[key]
         return None if self._view is None else self._view.get(key)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield ``(key, record)`` with ``start <= key < end`` in key order."""
         rows = iter(()) if self._view is None else self._view.rows(start, end)
         return _overlay(self._changes, rows, start, end)
 
     def close(self) -> None:
-        """Release the view and the copied changes."""
         self._changes, self._view = dict[bytes, bytes | None](), None
 
 

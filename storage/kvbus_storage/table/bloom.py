@@ -64,5 +64,4 @@ class Filter:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the bit array."""
         return self.bloom.size_in_bits // 8

@@ -124,7 +124,6 @@ class Table:
 
     @property
     def blocks(self) -> int:
-        """The number of data blocks."""
         return len(self._separators or self._load_index())
 
     def find(self, key: bytes) -> bytes | None:
@@ -171,7 +170,6 @@ class Table:
         return bool(self.deleted_ranges) and not self.visible(self.first_key, self.last_key + b"\0")
 
     def is_deleted(self, key: bytes) -> bool:
-        """Return whether ``key`` is in a deleted range."""
         return any(start <= key < end for start, end in self.deleted_ranges)
 
     def block_of(self, key: bytes) -> int:

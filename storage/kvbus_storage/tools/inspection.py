@@ -18,7 +18,6 @@ _LOG, _BASE, _TABLE, _MANIFEST = b"KVBUSLOG", b"KVBUSBAS", b"KVBUSTBL", b"KVBUSM
 
 
 def inspect(file: ReadFile, name: str, *, limit: int, keys: bool) -> Inspection:
-    """Describe the contents of the file ``name``."""
     kind = _kind(file, name)
     try:
         if kind == _LOG:

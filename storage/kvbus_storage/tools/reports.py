@@ -53,13 +53,11 @@ def checked(folder: Folder, name: str, kind: str, check: Callable[[ReadFile], Fi
 
 
 def missing(name: str, kind: str, reason: str) -> FileReport:
-    """Return the report for a required file that is missing."""
     damage = [Damage(None, f"the file is missing: {reason}")]
     return FileReport(name=name, kind=kind, state="damaged", size_bytes=0, holds="", damage=damage)
 
 
 def leftover(folder: Folder, name: str, kind: str, reason: str) -> FileReport:
-    """Return the report for an obsolete file."""
     return FileReport(name=name, kind=kind, state="leftover", size_bytes=size_of(folder, name), holds=reason)
 
 

@@ -56,7 +56,6 @@ class Block(NamedTuple):
 
     @property
     def tombstones(self) -> int:
-        """The number of tombstones in the block."""
         return sum(record is TOMBSTONE for record in self.records)
 
 

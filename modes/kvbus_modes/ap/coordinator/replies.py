@@ -93,7 +93,6 @@ class Replies:
             self._fail_slot(call, slot, error, out)
 
     def fail_one(self, columns: RequestColumns, index: int, error: ClientError, out: Effects) -> None:
-        """Fail one operation of ``columns``."""
         self.pending -= 1
         self._fail_slot(columns.calls[index], columns.slots[index], error, out)
 

@@ -72,7 +72,6 @@ class ContestedKeys:
         self.keys.update(dict.fromkeys(keys))
 
     def contains_any(self, keys: Iterable[bytes]) -> bool:
-        """Return whether any of ``keys`` is contested."""
         return bool(self.keys) and not self.keys.keys().isdisjoint(keys)
 
     def remove(self, keys: Iterable[bytes]) -> None:

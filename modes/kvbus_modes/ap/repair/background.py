@@ -157,7 +157,6 @@ class BackgroundTasks:
         return {task.peer for task in (*self.ready, *self.in_flight.values()) if task.name in names}
 
     def count(self, name: str) -> int:
-        """Return the number of running tasks with this name."""
         return sum(task.name == name for task in (*self.ready, *self.in_flight.values()))
 
     def on_response(self, peer: NodeIndex, head: Head, payload: bytes, now: float, out: Effects) -> None:
@@ -222,7 +221,6 @@ class BackgroundTasks:
                 del self.in_flight[batch]
 
     def cancel(self, name: str) -> None:
-        """Cancel the tasks with this name."""
         for task in [each for each in self.ready if each.name == name]:
             self.ready.remove(task)
         for batch in [batch for batch, task in self.in_flight.items() if task.name == name]:

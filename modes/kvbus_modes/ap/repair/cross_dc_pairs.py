@@ -57,7 +57,6 @@ class CrossDcPairs:
         self._rounds[peer] = self._rounds.get(peer, 0) + 1
 
     def should_skip(self, peer: NodeIndex, partition: int, reachable: NodeMask, *, is_catch_up: bool) -> bool:
-        """Return whether this node and ``peer`` skip the partition in this round."""
         round_number = self._rounds.get(peer, 0)
         if not self.is_remote(peer) or round_number % _EVERY == _ALL:
             return False

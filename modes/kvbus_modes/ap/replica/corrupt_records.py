@@ -20,6 +20,7 @@ If too few intact replicas remain, reads therefore report the corruption until t
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from functools import reduce
 from typing import Final
 
@@ -55,46 +56,26 @@ another replica. If there is no other replica, it holds all keys.
 """
 
 
+@dataclass(slots=True, eq=False)
 class Repair:
     """A repair in flight for keys of one replica set, with the responses so far from the nodes in ``others``.
 
     The keys in ``overwritten`` are being overwritten, so they are repaired even if another replica is also corrupt.
     """
 
-    __slots__ = (
-        "awaited",
-        "corrupt_elsewhere",
-        "deadline",
-        "id",
-        "keys",
-        "on_done",
-        "others",
-        "overwritten",
-        "responses",
-    )
-
-    def __init__(
-        self,
-        keys: list[bytes],
-        others: ReplicaSet,
-        deadline: float,
-        *,
-        overwritten: Container[bytes],
-        on_done: RepairCallback | None,
-    ) -> None:
-        self.keys = keys
-        self.others = others
-        self.deadline = deadline
-        self.overwritten = overwritten
-        self.on_done = on_done
-        self.id = BatchId(0)
-        self.awaited: NodeMask = 0
-        self.responses: dict[NodeIndex, list[bytes | None]] = {}
-        # The keys that are also corrupt on another node. The intact replicas may lack some of their versions.
-        self.corrupt_elsewhere: dict[bytes, None] = {}
+    keys: list[bytes]
+    others: ReplicaSet
+    deadline: float
+    _: KW_ONLY
+    overwritten: Container[bytes]
+    on_done: RepairCallback | None
+    id: BatchId = field(default=BatchId(0))
+    awaited: NodeMask = 0
+    responses: dict[NodeIndex, list[bytes | None]] = field(default_factory=dict[NodeIndex, list[bytes | None]])
+    # The keys that are also corrupt on another node. The intact replicas may lack some of their versions.
+    corrupt_elsewhere: dict[bytes, None] = field(default_factory=dict[bytes, None])
 
     def round_keys(self) -> list[bytes]:
-        """Return the keys of this round."""
         return self.keys[:_KEYS_AT_ONCE]
 
     def merge_responses(self) -> tuple[list[bytes], list[bytes], int]:

@@ -46,7 +46,6 @@ class Ownership:
         return self._topology.epoch
 
     def apply_topology(self) -> None:
-        """Apply a newer topology."""
         owned = self._partitions()
         self._changed_in_epoch.update(dict.fromkeys(owned ^ self._owned, self._topology.epoch))
         self._owned = owned

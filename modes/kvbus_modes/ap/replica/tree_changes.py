@@ -128,6 +128,5 @@ class ChangeTracker:
         self.tracked_trees.pop(prefix, None)
 
     def discard_all_trees(self) -> None:
-        """Discard all trees."""
         self.tracked_trees.clear()
         self.cursors.clear()

@@ -31,7 +31,6 @@ class Outbox:
         self.waiting: deque[tuple[Lsn, NodeIndex, bytes]] = deque()
 
     def send(self, messages: Sequence[Outgoing], out: Effects) -> None:
-        """Send the messages of one step."""
         heartbeats: list[Outgoing] = []
         packed: Message | None = None
         frame = b""

@@ -692,7 +692,6 @@ def _observed_keys(request: GroupRequest) -> Sequence[bytes]:
 
 
 def _has_id(request: GroupRequest) -> bool:
-    """Return whether a write has an idempotency id."""
     if isinstance(request, Txn):
         return request.scoped_id is not None
     return isinstance(request, Updates) and any(each is not None for each in request.ids)

@@ -162,7 +162,6 @@ GroupRequest: TypeAlias = Gets | Scan | OrderedScan | Puts | Load | Updates | Tx
 
 
 def result_count(request: GroupRequest) -> int:
-    """Return the number of results in the response to ``request``."""
     return len(request.keys if isinstance(request, Puts) else request.rows()[1])
 
 
