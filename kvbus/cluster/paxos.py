@@ -218,7 +218,7 @@ class Paxos:
             is_promised = ballot > self.state.promised and self._persist(replace(self.state, promised=ballot))
             self._respond(PROMISE, sender, ballot, is_promised, send)
         elif kind == ACCEPT:
-            value = _document(fields["document"])
+            value = document_of(fields["document"])
             is_accepted = ballot >= self.state.promised and self._persist(
                 replace(self.state, promised=ballot, accepted=ballot, value=value)
             )
@@ -259,7 +259,7 @@ class Paxos:
         else:
             self._write_failures.append(sender)
         if "document" in fields:
-            accepted = _ballot(fields["accepted"]), _document(fields["document"])
+            accepted = _ballot(fields["accepted"]), document_of(fields["document"])
             self._highest_accepted = max(self._highest_accepted, accepted, key=lambda each: each[0])
         if self._phase == PROMISE:
             self._proposed = self._highest_accepted[1] or self._with_voter_ids(self._next_proposal())
@@ -414,5 +414,6 @@ def _ballot(value: object) -> Ballot:
     return count, node
 
 
-def _document(value: object) -> Document:
+def document_of(value: object) -> Document:
+    """Decode a document that is a member of a JSON object."""
     return decode_document(json.dumps(value).encode())

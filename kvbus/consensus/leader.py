@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from math import inf
 from typing import NamedTuple
@@ -44,6 +45,7 @@ class Timing(NamedTuple):
     idle_heartbeat_seconds: float = 0.3
 
 
+@dataclass(slots=True, eq=False)
 class Progress:
     """The leader's record of one follower's replication progress.
 
@@ -67,28 +69,18 @@ class Progress:
             had a leader when the learner lost its state.
     """
 
-    __slots__ = (
-        "backoff_seconds",
-        "is_probing",
-        "last_learner_id",
-        "learner_generation",
-        "match_index",
-        "next_index",
-        "promotion_index",
-        "promotion_round",
-        "resend_at",
-        "responded_at",
-        "round",
-        "unacked_index",
-    )
-
-    def __init__(self, next_index: int, now: float, learner_generation: int = 0) -> None:
-        self.match_index = self.round = self.promotion_index = self.promotion_round = self.unacked_index = 0
-        self.next_index = next_index
-        self.learner_generation = self.last_learner_id = learner_generation
-        self.is_probing = True
-        self.responded_at = now
-        self.resend_at = self.backoff_seconds = 0.0
+    next_index: int
+    responded_at: float
+    learner_generation: int = 0
+    last_learner_id: int = 0
+    match_index: int = 0
+    is_probing: bool = True
+    round: int = 0
+    unacked_index: int = 0
+    resend_at: float = 0.0
+    backoff_seconds: float = 0.0
+    promotion_index: int = 0
+    promotion_round: int = 0
 
     def send_limit(self, first: int, delay_seconds: float = 0.0) -> int:
         """Return how many entries, starting at index ``first``, may be sent now.
@@ -290,6 +282,7 @@ class LeaderState:
         if learner_generation != follower.learner_generation:
             if learner_generation > follower.last_learner_id:
                 self.progress[peer] = follower = Progress(self._log.last_index + 1, now, learner_generation)
+                follower.last_learner_id = learner_generation
             elif learner_generation or not follower.is_promoted(follower.match_index):
                 return None
             follower.learner_generation = learner_generation

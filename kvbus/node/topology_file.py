@@ -16,9 +16,9 @@ from dataclasses import replace
 from typing import cast
 from uuid import uuid4
 
-from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState
+from kvbus.cluster.paxos import NO_BALLOT, Ballot, PaxosState, document_of
 from kvbus.core.backup.advice import RECOVERY_ADVICE
-from kvbus.core.topology.document import FIRST_EPOCH, Document, LaterVersionError, decode_document, json_with_documents
+from kvbus.core.topology.document import FIRST_EPOCH, Document, LaterVersionError, json_with_documents
 from kvbus.errors import ConfigError, CorruptionError
 from kvbus.identity.node_file import checksum_of
 from kvbus.ports.disk import Folder, HeldDisk
@@ -114,11 +114,11 @@ def read_paxos_state(folder: Folder, display_path: str, *, must_exist: bool) -> 
         if fields["format"] != _FORMAT:
             raise LaterVersionError(f"it has format {fields['format']}; upgrade kvbus")
         return PaxosState(
-            document=_document(document),
+            document=document_of(document),
             voter=str(fields["voter"]),
             promised=_ballot(fields["promised"]),
             accepted=_ballot(fields["accepted"]),
-            value=None if value is None else _document(value),
+            value=None if value is None else document_of(value),
         )
     except FileNotFoundError as error:
         if must_exist:
@@ -136,11 +136,7 @@ def document_in(data: bytes) -> Document:
     Raises:
         ValueError, KeyError, TypeError, RecursionError: The contents are corrupt.
     """
-    return _document(json.loads(data)["document"])
-
-
-def _document(value: object) -> Document:
-    return decode_document(json.dumps(value).encode())
+    return document_of(json.loads(data)["document"])
 
 
 def _ballot(value: object) -> Ballot:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 from itertools import chain
+from operator import itemgetter
 from typing import Any, cast
 
 from kvbus.core.backup.marker import MARKER_KEY
@@ -132,7 +133,7 @@ def _typed_reply(call: Call, reply_bytes: int) -> dict[str, object]:
     if wrong_types and not call.packed:
         return _failure(call, wrong_types[0][1])
     if wrong_types:
-        errors = sorted([*call.errors, *wrong_types], key=_index_of)
+        errors = sorted([*call.errors, *wrong_types], key=itemgetter(0))
         reply["errors"] = [[index, error_map(error)] for index, error in errors]
     return reply
 
@@ -142,12 +143,8 @@ def _fill_batch(reply: dict[str, object], call: Call, reply_bytes: int) -> None:
         _truncate_to_size(call, reply_bytes)
     reply[call.token_name + "s"] = call.tokens
     if call.errors:
-        call.errors.sort(key=_index_of)
+        call.errors.sort(key=itemgetter(0))
     reply["errors"] = [[index, error_map(error)] for index, error in call.errors]
-
-
-def _index_of(entry: tuple[int, ClientError]) -> int:
-    return entry[0]
 
 
 def _truncate_to_size(call: Call, reply_bytes: int) -> None:

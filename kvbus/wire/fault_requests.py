@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Literal, NamedTuple, cast
 
 from kvbus.core.faults.link_rules import KINDS, PARTITION, Rule
@@ -36,14 +37,13 @@ def parse_fault_request(op: str, fields: Mapping[str, object], names: Sequence[s
     chance = fields.get("chance")
     if chance is not None and type(chance) not in (int, float):
         raise BadRequest("chance must be a number above 0 and at most 1, such as 0.3")
-    numbers = {
-        "chance": 1.0 if chance is None else float(cast("float", chance)),
-        "ms": _integer(fields, "ms"),
-        "jitter_ms": _integer(fields, "jitter_ms"),
-    }
+    probability = 1.0 if chance is None else float(cast("float", chance))
+    rule = partial(
+        Rule, kind=kind, chance=probability, ms=_integer(fields, "ms"), jitter_ms=_integer(fields, "jitter_ms")
+    )
     try:
         written = _directions(fields, names)
-        return FaultRequest([(direction, _rule(kind, text, numbers)) for direction, text in written], ends)
+        return FaultRequest([(direction, rule(sides=text)) for direction, text in written], ends)
     except ConfigError as error:
         raise BadRequest(str(error)) from error
 
@@ -62,16 +62,6 @@ def rule_map(direction: LinkDirection, rule: Rule, *, at: End, lost: int, held_b
         "lost": lost,
         "held_bytes": held_bytes,
     }
-
-
-def _rule(kind: str, sides: str, numbers: Mapping[str, float]) -> Rule:
-    return Rule(
-        kind=kind,
-        sides=sides,
-        chance=numbers["chance"],
-        ms=int(numbers["ms"]),
-        jitter_ms=int(numbers["jitter_ms"]),
-    )
 
 
 def _directions(fields: Mapping[str, object], names: Sequence[str]) -> list[tuple[LinkDirection, str]]:

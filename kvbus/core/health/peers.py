@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from functools import lru_cache
 from math import inf
 from typing import NamedTuple
@@ -36,35 +37,24 @@ _HEARTBEAT_MEMORY_SECONDS = 1.0
 """Further heartbeats are expected for this long after the latest one. They end if a group's leader changes."""
 
 
+@dataclass(slots=True, eq=False)
 class PeerLink:
     """The link to one peer: its state, the number of outstanding responses, and the response latency."""
 
-    __slots__ = (
-        "heard_at",
-        "heartbeat_at",
-        "hedge_after",
-        "is_up",
-        "median_seconds",
-        "new_samples",
-        "outstanding",
-        "requested_at",
-        "samples",
-        "silent_at",
-        "stalled_at",
-    )
-
-    def __init__(self, hedge_first_seconds: float) -> None:
-        self.is_up = False
-        self.heard_at = self.heartbeat_at = self.requested_at = -inf
-        self.outstanding = 0
-        # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
-        self.silent_at = inf
-        # When the peer becomes silent unless it acknowledges a write first. It is inf if no write was sent since the
-        # last acknowledgement.
-        self.stalled_at = inf
-        self.hedge_after = self.median_seconds = hedge_first_seconds
-        self.samples: deque[float] = deque(maxlen=_SAMPLES)
-        self.new_samples = 0
+    hedge_after: float
+    median_seconds: float
+    is_up: bool = False
+    heard_at: float = -inf
+    heartbeat_at: float = -inf
+    requested_at: float = -inf
+    outstanding: int = 0
+    # When the peer becomes silent unless a frame arrives first. It is inf if no response is outstanding.
+    silent_at: float = inf
+    # When the peer becomes silent unless it acknowledges a write first. It is inf if no write was sent since the last
+    # acknowledgement.
+    stalled_at: float = inf
+    samples: deque[float] = field(default_factory=lambda: deque(maxlen=_SAMPLES))
+    new_samples: int = 0
 
 
 class HealthReport(NamedTuple):
@@ -107,7 +97,7 @@ class PeerHealth:
         self._had_silent = False
         self._hedge_floor = hedge_floor
         self._hedge_first = hedge_first
-        self._links = [PeerLink(hedge_first) for _ in range(count)]
+        self._links = [PeerLink(hedge_first, hedge_first) for _ in range(count)]
         # A local read waits only for this node's own disk.
         self._links[me].hedge_after = self._links[me].median_seconds = hedge_floor
         self._up: NodeMask = 1 << me
@@ -134,7 +124,7 @@ class PeerHealth:
 
     def grow(self, count: int) -> None:
         """Add links for a topology that has ``count`` members, including former ones."""
-        self._links += [PeerLink(self._hedge_first) for _ in range(count - len(self._links))]
+        self._links += [PeerLink(self._hedge_first, self._hedge_first) for _ in range(count - len(self._links))]
 
     def set(self, peer: NodeIndex, is_up: bool, *, is_hung: bool = False) -> None:
         """Record that the link to ``peer`` has come up or gone down. With ``is_hung``, its connection remains open."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import FRAME_KINDS
 from kvbus_modes.cp.mode import CpMode
@@ -13,22 +11,10 @@ from kvbus_modes.cp.requests.calls import MODE, OPERATIONS, TYPED_OPERATIONS
 class CpPlugin:
     """See :class:`kvbus.ports.mode.ModePlugin`."""
 
-    @property
-    def name(self) -> str:
-        return MODE
-
-    @property
-    def frame_kinds(self) -> range:
-        return FRAME_KINDS
-
-    @property
-    def operations(self) -> Mapping[str, frozenset[str]]:
-        return OPERATIONS
-
-    @property
-    def typed_operations(self) -> Mapping[str, frozenset[str]]:
-        """The request kinds and fields of typed keyspaces."""
-        return TYPED_OPERATIONS
+    name = MODE
+    frame_kinds = FRAME_KINDS
+    operations = OPERATIONS
+    typed_operations = TYPED_OPERATIONS
 
     def create(self, context: ModeContext) -> CpMode:
         return CpMode(context)
