@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.core.topology import lineage
+from kvbus.core.topology import changes, lineage
 from kvbus.core.types import Position
 from kvbus.identity.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
 from kvbus.identity.node_file import IdentityFile
@@ -12,7 +12,7 @@ from kvbus.identity.rollback_detector import RollbackDetector
 from kvbus.node.backup import adoption
 from kvbus.torture.plan import SWARM
 from kvbus_storage.log import format as log_format
-from tests.mutants.planting import Mutant, replace_function, replace_method
+from tests.mutants.planting import Mutant, replace_constant, replace_function, replace_method
 
 _TESTS = "tests/sim/disks/test_rollbacks.py"
 
@@ -70,6 +70,7 @@ def only_epochs_are_compared() -> None:
     """A node accepts a late volume, and takes its document if that has a higher epoch."""
     replace_function(lineage.supersedes, lambda offered, known, own: offered.epoch > known.epoch)
     replace_method(Handshake, "_refuse_late_adoption", lambda self, hello: None)
+    replace_constant(changes, "_YEAR_2025_SECONDS", 1 << 40)
 
 
 def unseen_starts_are_ignored() -> None:

@@ -9,6 +9,8 @@ from kvbus.backup.survey import survey_members
 from kvbus.cli.status.survey import _authority
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Watch
+from kvbus.client.machine import discovery
+from kvbus.core.topology import changes
 from kvbus.errors import ConfigError
 from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
@@ -18,6 +20,12 @@ from tests.sim.backups import perform
 from tests.sim.rebalancing import wait_for
 from tests.sim.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster
 from tests.sim.surveys import survey_of
+
+
+@pytest.fixture
+def low_epochs(monkeypatch):
+    """Let an adoption raise the epoch only by one, so that the abandoned documents have the higher epochs."""
+    monkeypatch.setattr(changes, "_YEAR_2025_SECONDS", 1 << 40)
 
 
 def images_of(world):
@@ -50,7 +58,7 @@ def advice_to_empty(world):
     return {re.search(r"start (\w+)", event)[1] for event in events}
 
 
-def test_late_volume_changes_nothing_and_is_told_to_start_empty():
+def test_late_volume_changes_nothing_and_is_told_to_start_empty(low_epochs):
     world = cluster()
     ledger = Ledger(world)
     ledger.write(b"before the images")
@@ -225,7 +233,7 @@ def keep_writing(world, client, seconds):
 
 
 @pytest.mark.parametrize("seeds", [("n1",), ("n1", "n2", "n3")])
-def test_client_accepts_a_restored_topology_with_a_lower_epoch(seeds):
+def test_client_accepts_a_restored_topology_with_a_lower_epoch(low_epochs, seeds):
     world = cluster()
     images = images_of(world)
     for name in "abc":
@@ -258,6 +266,20 @@ def test_client_follows_no_learned_address_into_another_lineage():
     restore(world, images)
     assert isinstance(keep_writing(world, client, 5), Exception)
     assert shell.machine.connected_members() == {}
+
+
+def test_client_accepts_the_topology_of_a_second_restore_with_the_same_token():
+    world = cluster()
+    images = images_of(world)
+    restore(world, {name: image.kill() for name, image in images.items()})
+    for name in "abcdefghij":
+        change(world, "admin.keyspace", name)
+        world.timeline.run(1)  # A real cluster has fewer epochs than seconds.
+    client, shell = long_lived_client(world)
+    restore(world, images)
+    grow(world, "n4")
+    keep_writing(world, client, discovery._REFRESH_SECONDS + 3)
+    assert sorted(shell.machine.connected_members()) == world.members()
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)
