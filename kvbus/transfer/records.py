@@ -1,6 +1,6 @@
 """The record format that ``kvbus dump`` writes and ``kvbus load`` reads.
 
-Source: docs/reference/dumps.md.
+The functions raise ``BadRecord`` for input that cannot be stored. Source: docs/reference/dumps.md.
 """
 
 from __future__ import annotations
@@ -168,11 +168,7 @@ def normalise_name(name: str) -> str:
 
 
 def value_of(value: object) -> bytes:
-    """Encode a value for storage. A string is stored as it is, and any other type as compact JSON.
-
-    Raises:
-        BadRecord: The value cannot be encoded as UTF-8, or no keyspace could store it.
-    """
+    """Encode a value for storage. A string is stored as it is, and any other type as compact JSON."""
     return _storable(utf8(value if isinstance(value, str) else _compact(value)))
 
 
@@ -192,16 +188,12 @@ def is_json(value: bytes) -> bool:
 
 
 def version_of(value: object) -> Version:
-    """Return a version without a TTL. The errors are as for :func:`value_of`."""
+    """Return a version without a TTL."""
     return (StringVersion if type(value) is str else Version)(value_of(value), None)
 
 
 def key_of(key: object) -> bytes:
-    """Encode a key for storage.
-
-    Raises:
-        BadRecord: The key is empty or is not a string.
-    """
+    """Encode a key for storage. It must be a string that is not empty."""
     if type(key) is not str or not key:
         raise BadRecord("key must be text of at least one character")
     return _storable(utf8(key))
@@ -372,11 +364,7 @@ def _serialised(value: object) -> str:
 
 
 def utf8(text: str) -> bytes:
-    """Encode text as UTF-8.
-
-    Raises:
-        BadRecord: The text cannot be encoded, for example because the file has a byte that is invalid in its encoding.
-    """
+    """Encode text as UTF-8. That fails if the file has a byte that is invalid in its encoding."""
     try:
         return text.encode()
     except UnicodeEncodeError as error:

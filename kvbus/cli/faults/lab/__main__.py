@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
@@ -34,7 +35,8 @@ def inside(
 
 def _run_and_report(cluster: LabCluster, output: Output) -> None:
     names = cluster.network.names
-    announce = say if output is Output.TABLE else lambda text: None
+    # A progress line must not mix with JSON output.
+    announce: Callable[[str], None] = say if output is Output.TABLE else lambda text: None
     announce(f"{len(names)} nodes, each in its own network namespace; N=3 R=2 W=2\n")
     report = Report()
     try:
