@@ -24,6 +24,7 @@ Source: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads"
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
@@ -139,10 +140,7 @@ def _ruled_shares(weights: Sequence[int], racks: Sequence[_Rack], limit: int, to
             _water_level(node_weights, limit, rack.max_replicas),
         ]
     breakpoints = sorted(dict.fromkeys(breakpoints))
-    low, high = 0, len(breakpoints) - 1
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if all_held(breakpoints[middle]) >= total else (middle + 1, high)
+    low = bisect_left(breakpoints, Fraction(total), hi=len(breakpoints) - 1, key=all_held)
     level = breakpoints[low]
     if low > 0:
         below, at_level = all_held(breakpoints[low - 1]), all_held(level)
