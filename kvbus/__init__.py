@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     )
     from kvbus.local.store import LocalStore
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "AsyncClient",
