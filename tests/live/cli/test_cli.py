@@ -227,7 +227,8 @@ def test_missing_cluster_address_error_names_dir_and_connect() -> None:
     assert "--connect" in done.stderr
 
 
-def test_status_asks_each_node_and_ring_shows_all_partitions(cluster: LocalCluster) -> None:
+def test_status_asks_each_node_and_ring_shows_all_partitions(cluster: LocalCluster, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "120")
     status = as_json(cluster, "status")
     assert [(node["name"], node["status"], node["reachable"]) for node in status["nodes"]] == [
         (name, "up", True) for name in cluster.names
