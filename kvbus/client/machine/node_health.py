@@ -1,8 +1,8 @@
 """The detection of nodes that are connected but cannot serve. Source: PROTOCOL.md, "Avoiding faulty nodes".
 
 - A node is *suspected* if it has not responded to this client, or if another node reports it as hung. Any reply ends
-  the suspicion. The client probes a suspected node with pings, and never with the caller's requests. If a blamed node
-  reports several nodes as hung, that report alone makes none of them suspected.
+  the suspicion. The client probes a suspected node with pings, and never with the caller's requests. If a blamed or
+  outdated node reports several nodes as hung, that report alone makes none of them suspected.
 - A node is *isolated* if it is unreachable for another node that has lost fewer links than it has. A slow link
   counts as lost if both its ends are in the client's local data centres. A force-removed node is no longer listed
   as unreachable, but it stays isolated because it knows of fewer removals.
@@ -184,14 +184,14 @@ class NodeHealth:
                 nodes[other].probation.failed_at = now
 
     def _is_doubtful(self, address: str, report: LinkReport) -> bool:
-        """Return whether a node reports several peers as hung, but is itself to blame for its bad links.
+        """Return whether a node reports several peers as hung, but is itself to blame or may have been removed.
 
         Suspecting those peers could make that node the best choice until they have replied to their probes.
         """
         if len(report.hung) <= 1:
             return False
         self.update()
-        return self._links.nodes[address].avoided.get(Reason.BLAMED) == inf
+        return inf in map(self._links.nodes[address].avoided.get, (Reason.BLAMED, Reason.OUTDATED))
 
     def _suspect_accused(self, report: LinkReport, now: float) -> None:
         nodes = self._links.nodes

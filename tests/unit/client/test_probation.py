@@ -45,9 +45,10 @@ def test_idle_client_waits_for_the_current_report_before_it_routes():
     assert [send.address for send in machine.flush(60.0) if body(send)["op"] == "put"] == [B]
 
 
-def _report(machine, address, *, hung=(), unreachable=(), probation=()):
+def _report(machine, address, *, hung=(), unreachable=(), probation=(), removals=0):
     fields = {"unreachable": [*hung, *unreachable], "hung": [*hung], "slow": [], "probation": [*hung, *probation]}
-    machine.received(address, dumps({"id": AWAIT_LINKS_ID, "ok": True, "version": 1, "removals": 0, **fields}), 0.0)
+    reply = {"id": AWAIT_LINKS_ID, "ok": True, "version": 1, "removals": removals, **fields}
+    machine.received(address, dumps(reply), 0.0)
 
 
 def _beside_blamed_node(address):
@@ -64,6 +65,17 @@ def test_blamed_node_attracts_no_write_by_reporting_its_peers_as_hung(faulty):
     _report(machine, faulty, hung=[each for each in NODES if each != faulty])
     (address,) = [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"]
     assert address != faulty
+
+
+@pytest.mark.parametrize("removed", NODES)
+def test_removed_node_attracts_no_write_by_reporting_the_members_as_hung(removed):
+    machine, members = introduced(), [each for each in NODES if each != removed]
+    _report(machine, removed)
+    for member in members:
+        _report(machine, member, removals=1)
+    _report(machine, removed, hung=members)
+    (address,) = [send.address for send in sent(machine, put(b"k")) if body(send)["op"] == "put"]
+    assert address != removed
 
 
 def test_blamed_node_is_believed_about_a_single_hung_peer():
