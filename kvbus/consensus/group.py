@@ -331,6 +331,7 @@ class Group:
         # Followers may have an entry that the leader has lost. The leader steps down, because it could otherwise append
         # a different entry with the same index and term.
         if self._peers or self.leader_state is None or self.log.last_index < self.leader_state.noop_index:
+            self._name_successor(output)
             self._become_follower(now, None, output)
 
     def reconnected(self, peer: NodeIndex, output: Output) -> None:
@@ -621,6 +622,13 @@ class Group:
                 self._votes = VoteTally(self._member_count)
         if self.role is Role.PRE_CANDIDATE and peer < self.me and not self._is_outranked(peer):
             self._abandon_election()
+
+    def _name_successor(self, output: Output) -> None:
+        """As a leader that must step down, tell the best voter to campaign, which saves an election timeout."""
+        progress, connected = {} if self.leader_state is None else self.leader_state.progress, self._connected()
+        if voters := [peer for peer, each in progress.items() if connected >> peer & 1 and not each.learner_generation]:
+            successor = min(voters, key=lambda peer: (self._rank(peer), -progress[peer].match_index))
+            self._send(output, successor, TimeoutNow(self.log.term))
 
     def _take_over_deposal(self, now: float, output: Output) -> None:
         """Campaign in place of a challenger that lacks a recent entry and cannot win without this replica's vote."""

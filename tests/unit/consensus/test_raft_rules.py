@@ -343,6 +343,30 @@ def test_leader_steps_down_if_followers_may_have_an_entry_it_failed_to_append(si
     replica.propose(b"x" * 5000)
     fail_to_commit(replica)
     assert (replica.group.leader_state is not None) is still_leads
+
+
+@pytest.mark.parametrize(("matching", "avoided", "successor"), [(1, 0, 1), (2, 0, 2), (2, 2, 1)])
+def test_leader_that_fails_to_append_tells_its_best_follower_to_campaign(matching, avoided, successor) -> None:
+    replica = Replica()
+    term = replica.leader_state()
+    replica.ranks[avoided] = 1
+    replica.hear(matching, AppendResponse(term, 1, True))
+    fill(replica)
+    replica.propose(b"x" * 5000)
+    fail_to_commit(replica)
+    assert replica.wait(0.0) == [(successor, TimeoutNow(term))]
+
+
+@pytest.mark.parametrize(("is_connected", "successors"), [(True, [2]), (False, [])])
+def test_leader_that_fails_to_append_tells_only_a_connected_voter_to_campaign(is_connected, successors) -> None:
+    replica = Replica()
+    term = replica.leader_state()
+    replica.ranks = {2: 1} if is_connected else {}
+    replica.hear(1, AppendResponse(term, 1, True, learner_generation=1))
+    fill(replica)
+    replica.propose(b"x" * 5000)
+    fail_to_commit(replica)
+    assert replica.wait(0.0) == [(peer, TimeoutNow(term)) for peer in successors]
     assert replica.group.log.last_index == 1
 
 
