@@ -197,7 +197,7 @@ def skips_invalid(on_invalid: OnInvalid) -> bool:
 def skip_or_raise(error: InvalidValue, skips: bool) -> None:
     """Log the error of one key of a listing, a watch or a mirror if it ``skips`` such keys, and raise it otherwise."""
     if not skips:
-        error.add_note('Pass on_invalid="skip" to omit such keys.')
+        error.add_note('Pass on_invalid="skip" to skip such values.')
         raise error
     # The message of a validation error quotes the value, which does not belong in a log.
     _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
