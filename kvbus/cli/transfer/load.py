@@ -244,7 +244,7 @@ def load(
     if tally.misread:
         print_stderr(
             f"kvbus: values that a collection cannot read, because they are not JSON: {tally.misread:,}; "
-            "write each string with its quotes, or pass --strings text for a CSV file, and load the file again"
+            "write each string with its quotes, or pass --strings text if every CSV cell is text, and load again"
         )
     losses: list[str] = []
     records_read = tally.loaded + tally.expired + len(tally.failed) + len(tally.bad_lines)
