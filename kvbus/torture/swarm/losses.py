@@ -89,7 +89,7 @@ class Losses:
 
     def poll(self) -> None:
         """Record which members are currently affected by a fault, and forget the losses that have been repaired."""
-        self._record_restarts_before_welcome()
+        self.record_restarts_before_welcome()
         self._record_power_failures_and_rebuilds()
         for name in self._world.members():
             process = self._world.processes.get(name)
@@ -134,10 +134,11 @@ class Losses:
             self.ap_deletes_after = max(self.ap_deletes_after, cut_at)
         self._unrepaired_cuts[name] = cut_at
 
-    def _record_restarts_before_welcome(self) -> None:
+    def record_restarts_before_welcome(self) -> None:
         """Allow one rebuild of a new node if a peer requests it after both have restarted before its first welcome.
 
-        The peer has forgotten that the new node could not respond, so it must assume a restored image.
+        The peer has forgotten that the new node could not respond, so it must assume a restored image. Also call this
+        when a node joins, because the node may restart before the next poll.
         """
         running = [each for each in self._world.processes.values() if each.is_up]
         incarnations = {each: each.directory.identity.incarnation for each in running}

@@ -272,8 +272,12 @@ class Operator:
         self._joining.add(name)
         self.injector.corrupted.pop(name, None)
         self._world.skip_directory_wait()
-        done = partial(self._joining.discard, name)
-        self._world.join(name, done, via=via, refused=partial(self._join_again, name, via))
+
+        def started() -> None:
+            self._joining.discard(name)
+            self.losses.record_restarts_before_welcome()
+
+        self._world.join(name, started, via=via, refused=partial(self._join_again, name, via))
 
     def _join_again(self, name: str, via: str) -> None:
         """Retry after a delay, as systemd would, when a member with an emptied data directory has failed to join."""

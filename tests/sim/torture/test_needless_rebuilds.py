@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus.identity.handshake import Handshake
-from kvbus.torture.fault_injector import FaultInjector
-from kvbus.torture.swarm.losses import Losses
+from kvbus.torture.plan import Fault, Plan
+from kvbus.torture.swarm.operator import Operator
 from tests.sim.membership import end_moves, world_of, write
 
 
@@ -15,24 +15,31 @@ def restart(world, name):
 
 
 def join_with_restarts(restarted_peer):
-    """Let n4 crash while only n1 has dialled it. Return the cluster after the join, and the checker."""
+    """Let n4 crash while only n1 has dialled it. Return the cluster after the join, and the checker.
+
+    The checker's first poll follows the restarts, as it does if they all happen between two polls.
+    """
     world = world_of(3, 0)
     write(world, "n1", b"1")
-    losses = Losses(world, FaultInjector(world))
+    operator = Operator(Plan(seed=0, nodes=3), world, lambda name, mode: None)
+    operator.retire()
+    losses = operator.losses
 
     def poll():
         losses.poll()
         world.timeline.at(world.timeline.now + 0.1, poll)
 
-    poll()
     blocked = [link for peer in ("n2", "n3") for link in (("n4", peer), (peer, "n4"))]
-    world.join("n4", lambda: world.firewall([*blocked, ("n4", "n1")]))
+    operator.apply(Fault(0.0, "join", {"node": "n4"}))
+    world.timeline.run(30, until=lambda: "n4" in world.processes)
+    world.firewall([*blocked, ("n4", "n1")])
     world.timeline.run(3)
     world.kill("n4")
     restart(world, restarted_peer)
     world.heal()
     world.firewall(blocked)
     world.start("n4")
+    poll()
     world.timeline.run(3)
     world.heal()
     end_moves(world)
