@@ -90,7 +90,9 @@ def draw_liveness_plan(seed: int, seconds: float = 20.0) -> Plan:
         faults += [Fault(at, "stop", restarted), Fault(rounded(at + _RESTART_SECONDS), "start", restarted)]
     plan = replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
     share = _RARE_CHECKED_SHARE if is_rare else _RECURRING_CHECKED_SHARE if is_recurring else _CHECKED_SHARE
-    return replace(plan, seconds=rounded(checks_begin_at(plan) + seconds * share), new_clients=True)
+    # No member can report a flapping link to the clients, so only a client that has seen an outage can avoid it.
+    new_clients = failure["how"] != "flapping_client_link"
+    return replace(plan, seconds=rounded(checks_begin_at(plan) + seconds * share), new_clients=new_clients)
 
 
 def checks_begin_at(plan: Plan) -> float:
