@@ -140,13 +140,15 @@ def load() -> Dashboard:
         ),
         graph(
             "History size by keyspace",
-            "Uncompressed size of the changes that the fullest node keeps for feeds. It levels off after history_ms.",
+            "Uncompressed size of the changes that the fullest node keeps for feeds. It levels off after history_ms. "
+            "The panel is empty while no keyspace has a history.",
             {"{{keyspace}}": "max by (keyspace) (kvbus_keyspace_history_bytes)"},
             unit="bytes",
         ),
         graph(
             "History age by keyspace",
-            "Age of the oldest change that a feed can still read. It should not stay above history_ms.",
+            "Age of the oldest change that a feed can still read. It should not stay above history_ms. "
+            "The panel is empty while no keyspace has a history.",
             {"{{keyspace}}": "max by (keyspace) (kvbus_keyspace_history_age_seconds)"},
             unit="s",
         ),
