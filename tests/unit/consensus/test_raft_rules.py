@@ -343,6 +343,7 @@ def test_leader_steps_down_if_followers_may_have_an_entry_it_failed_to_append(si
     replica.propose(b"x" * 5000)
     fail_to_commit(replica)
     assert (replica.group.leader_state is not None) is still_leads
+    assert replica.group.log.last_index == 1
 
 
 @pytest.mark.parametrize(("matching", "avoided", "successor"), [(1, 0, 1), (2, 0, 2), (2, 2, 1)])
@@ -367,7 +368,6 @@ def test_leader_that_fails_to_append_tells_only_a_connected_voter_to_campaign(is
     replica.propose(b"x" * 5000)
     fail_to_commit(replica)
     assert replica.wait(0.0) == [(peer, TimeoutNow(term)) for peer in successors]
-    assert replica.group.log.last_index == 1
 
 
 def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
