@@ -16,7 +16,6 @@ from starlette.routing import Route
 from kvbus import Client, ClientError, Transaction
 
 PRICES = {"beer": 3, "crisps": 2, "wine": 9}
-
 Cart = dict[str, str]  # maps the unique id of each line to its item
 
 

@@ -50,7 +50,8 @@ def row(status, keyspace):
     return " ".join(line.split()[1:])
 
 
-def test_installed_modes_work_with_the_cluster_commands(kvbus, tmp_path):
+def test_installed_modes_work_with_the_cluster_commands(kvbus, tmp_path, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "120")
     kvbus("cluster", "up", "--mode", "PRIMARY", "--nodes", 3, "--base-port", free_base_port(3))
     for name, mode in (("copy", "Primary"), ("old", "released"), ("carts", "AP")):
         kvbus("keyspace", "add", name, "--mode", mode)

@@ -124,13 +124,16 @@ def test_a_threads_deadline_holds_while_another_thread_waits_longer(node: FakeNo
 
 
 def test_waiting_thread_does_not_block_other_threads(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Without the periodic checks, a call that is not woken waits until the other thread's deadline.
-    monkeypatch.setattr("kvbus.client.transport.sockets.SWEEP_SECONDS", 60)
-    monkeypatch.setattr("kvbus.client.sync.shared_polling._STALLED_LEADER_SECONDS", 60)
-    with Client(node.address) as client, waiting_thread(client, node):
-        node.silent = False
-        for _ in range(41):
-            assert client.get("other", deadline_ms=60_000).value is None
+    with Client(node.address) as client:
+        # This node reports no links, so only a periodic check ends the wait of the client's first write.
+        client.put("k", "v")
+        # Without the periodic checks, a call that is not woken waits until the other thread's deadline.
+        monkeypatch.setattr("kvbus.client.transport.sockets.SWEEP_SECONDS", 60)
+        monkeypatch.setattr("kvbus.client.sync.shared_polling._STALLED_LEADER_SECONDS", 60)
+        with waiting_thread(client, node):
+            node.silent = False
+            for _ in range(41):
+                assert client.get("other", deadline_ms=60_000).value is None
 
 
 def test_threads_share_requests(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from tests.live.local_cluster import DIE_WITH_PARENT, unstarted_cluster
 from tests.live.polling import poll
 
-SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\n'
+SETTINGS = '[keyspaces.default]\nmode = "ap"\n[keyspaces.bank]\nmode = "cp"\nhistory_ms = 600_000\n'
 SETTINGS += '[keyspaces.shop]\nmode = "ap"\ntyped = true\n'
 LIFECYCLE = {"from_url", "close"}
 
@@ -150,6 +150,15 @@ async def check_watch(client, key):
         assert (await following(changes))[:2] == (key, [b"new"])
 
 
+async def check_changes(client, key):
+    batches = client.changes(key, keyspace="bank")
+    assert not (await following(batches)).changes
+    await done(client.put(key, "v", keyspace="bank"))
+    while not (changes := (await following(batches)).changes):
+        pass
+    assert [(change.key, change.value) for change in changes] == [(key, b"v")]
+
+
 async def check_lock(client, key):
     lock = client.lock(key, ttl_ms=30_000, keyspace="bank")
     await done(lock.acquire())
@@ -193,6 +202,7 @@ CHECKS = {
     **dict.fromkeys(("set_fields", "fields"), check_map),
     "pipeline": check_pipeline,
     "watch": check_watch,
+    "changes": check_changes,
     "lock": check_lock,
     "semaphore": check_semaphore,
     **dict.fromkeys(("ping", "hello", "topology", "stats", "admin"), check_node_requests),

@@ -114,8 +114,11 @@ def test_watcher_switches_away_from_a_node_with_a_full_disk(keyspace: str) -> No
     while any(isinstance(each, ClientError) for each in client.put_many(items, raise_on_error=False)):
         continue
     for _ in range(3):
-        watcher.step()
-        cluster.sleep(0.1)
+        if source in watcher._following:
+            watcher.step()
+            cluster.sleep(0.1)
+    assert source not in watcher._following
+    watcher.step()
     assert watcher.is_fresh
     assert len(watcher.state) == 50
 
