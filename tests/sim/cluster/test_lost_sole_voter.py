@@ -232,7 +232,8 @@ def test_a_snapshot_of_the_only_member_does_not_serve_beside_a_member_that_joine
     assert "start n1 empty and with [cluster] join" in message
 
 
-def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_member_that_joined_later(monkeypatch):
+def restored_last_member(monkeypatch, later_member):
+    """Return a cluster whose n1 has gone back to a time at which it was the last member."""
     # The copy registers its new voter id at once, in an epoch that the cluster has already used for the join.
     monkeypatch.setattr(ChosenDocuments, "record", lambda *_: None)
     world = two_nodes(1)
@@ -240,12 +241,36 @@ def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_member_
     world.timeline.run(5)
     order(world, "n1", "leave", name="n2", lost=True, force=True)
     image = world.take_image("n1")
-    world.join("n3")
-    world.timeline.run(3)
+    world.skip_directory_wait()
+    world.join(later_member)
+    world.timeline.run(5)
     end_moves(world)
     image.restamp()
     world.roll_back("n1", image)
     world.timeline.run(10)
-    code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
-    assert code == "shutting_down"
-    assert "start n1 empty and with [cluster] join" in message
+    return world
+
+
+def restart(world, name):
+    world.kill(name)
+    world.start(name)
+    world.timeline.run(10)
+
+
+@pytest.mark.parametrize("name", ["n3", "n2"], ids=["a new name", "a reused name"])
+def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_later_member(monkeypatch, name):
+    world = restored_last_member(monkeypatch, name)
+    for _ in range(3):
+        code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
+        assert code == "shutting_down"
+        assert "start n1 empty and with [cluster] join" in message
+        assert world.processes[name].is_up
+        restart(world, "n1")
+
+
+def test_a_snapshot_of_the_last_remaining_member_serves_once_the_later_member_is_given_up(monkeypatch):
+    world = restored_last_member(monkeypatch, "n3")
+    assert "stop n3 and restart n1" in refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))[1]
+    world.kill("n3")
+    restart(world, "n1")
+    assert ask(world, "n1", "put", key=b"key", value=b"kept")["ok"]
