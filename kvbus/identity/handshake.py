@@ -391,14 +391,16 @@ class Handshake:
 
         The data directory then predates the sender's join. The node would otherwise serve as a separate cluster of one.
         The epochs prove nothing, because this node decides its own topologies, and may have overtaken the sender.
+        A former member's name proves nothing either, because a force-removed node may be left over.
         """
         local = self._local_hello
-        if hello.knows != local.node_id or not self._is_unknown(hello) or sum(map(self._is_member, self._members)) > 1:
+        has_met = hello.knows == local.node_id and hello.name not in self._members
+        if not has_met or sum(map(self._is_member, self._members)) > 1:
             return None
         return Refusal(
             f"the data directory of {local.name} is from before {hello.name} joined; move it aside, and start "
             f"{local.name} empty and with [cluster] join; to continue from this directory instead and give up the "
-            f"data of {hello.name}, stop {hello.name} and restart {local.name}",
+            f"data of {hello.name}, stop {hello.name} permanently and restart {local.name}",
             is_outdated=True,
             fences_receiver=True,
         )
@@ -485,12 +487,6 @@ class Handshake:
             self.lineage, self.has_unsaved_state = hello.lineage, True
         self._met[hello.name] = hello.is_unchanged
         self._record_meetings()
-
-    def _is_unknown(self, hello: Hello) -> bool:
-        """Return whether the sender has a new name, or has joined under a known name with an unknown data directory."""
-        if (known := self.known_peers.get(hello.name)) is None:
-            return hello.name not in self._members
-        return hello.joined and hello.node_id not in (known.node_id, *self.former_ids)
 
     def _has_left(self, hello: Hello) -> bool:
         """Return whether the sender is a former member. With a newer topology, it may have joined again."""

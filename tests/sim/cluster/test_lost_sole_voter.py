@@ -232,7 +232,7 @@ def test_a_snapshot_of_the_only_member_does_not_serve_beside_a_member_that_joine
     assert "start n1 empty and with [cluster] join" in message
 
 
-def restored_last_member(monkeypatch, later_member):
+def restored_last_member(monkeypatch):
     """Return a cluster whose n1 has gone back to a time at which it was the last member."""
     # The copy registers its new voter id at once, in an epoch that the cluster has already used for the join.
     monkeypatch.setattr(ChosenDocuments, "record", lambda *_: None)
@@ -241,9 +241,8 @@ def restored_last_member(monkeypatch, later_member):
     world.timeline.run(5)
     order(world, "n1", "leave", name="n2", lost=True, force=True)
     image = world.take_image("n1")
-    world.skip_directory_wait()
-    world.join(later_member)
-    world.timeline.run(5)
+    world.join("n3")
+    world.timeline.run(3)
     end_moves(world)
     image.restamp()
     world.roll_back("n1", image)
@@ -257,20 +256,36 @@ def restart(world, name):
     world.timeline.run(10)
 
 
-@pytest.mark.parametrize("name", ["n3", "n2"], ids=["a new name", "a reused name"])
-def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_later_member(monkeypatch, name):
-    world = restored_last_member(monkeypatch, name)
+def test_a_snapshot_of_the_last_remaining_member_does_not_serve_beside_a_later_member(monkeypatch):
+    world = restored_last_member(monkeypatch)
     for _ in range(3):
         code, message = refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))
         assert code == "shutting_down"
         assert "start n1 empty and with [cluster] join" in message
-        assert world.processes[name].is_up
         restart(world, "n1")
 
 
 def test_a_snapshot_of_the_last_remaining_member_serves_once_the_later_member_is_given_up(monkeypatch):
-    world = restored_last_member(monkeypatch, "n3")
-    assert "stop n3 and restart n1" in refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))[1]
+    world = restored_last_member(monkeypatch)
+    assert "stop n3 permanently and restart n1" in refusal(ask(world, "n1", "put", key=b"key", value=b"lost"))[1]
     world.kill("n3")
     restart(world, "n1")
+    assert ask(world, "n1", "put", key=b"key", value=b"kept")["ok"]
+
+
+def test_the_last_remaining_member_serves_beside_a_left_over_node_whose_name_was_reused():
+    world = two_nodes(1)
+    first_directory = world.take_image("n2")
+    for is_first in (True, False):
+        world.kill("n2")
+        world.timeline.run(5)
+        order(world, "n1", "leave", name="n2", lost=True, force=True)
+        if is_first:
+            world.skip_directory_wait()
+            world.join("n2")
+            world.timeline.run(5)
+            end_moves(world)
+    restart(world, "n1")
+    world.roll_back("n2", first_directory)
+    world.timeline.run(10)
     assert ask(world, "n1", "put", key=b"key", value=b"kept")["ok"]

@@ -200,27 +200,18 @@ def test_only_member_stops_serving_if_it_has_forgotten_a_join(names, hello, expe
     assert_outcome(Handshake(LOCAL, members.index, {}, joined=True, topology=members), hello, expected)
 
 
-FORGOTTEN = Refusal("is from before", is_outdated=True, fences_receiver=True)
-HAS_LEFT = Refusal("no longer a member", fences=True, has_left=True)
-
-
 @pytest.mark.parametrize(
-    ("is_known", "hello", "expected"),
+    ("name", "expected"),
     [
-        pytest.param(True, {"name": "n4", "node_id": STRANGE_ID}, FORGOTTEN, id="an unknown name"),
-        pytest.param(True, {"node_id": STRANGE_ID}, FORGOTTEN, id="a reused name"),
-        pytest.param(True, {}, HAS_LEFT, id="a force-removed member is left over"),
-        pytest.param(False, {}, HAS_LEFT, id="its directory is not on record"),
-        pytest.param(True, {"node_id": STRANGE_ID, "joined": False}, HAS_LEFT, id="its directory was emptied"),
-        pytest.param(True, {"node_id": OTHER_ID}, HAS_LEFT, id="it has its earlier directory"),
+        pytest.param("n4", Refusal("from before n4 joined", is_outdated=True, fences_receiver=True), id="unknown"),
+        pytest.param("n2", OUTDATED, id="a force-removed member may be left over"),
     ],
 )
-def test_last_remaining_member_stops_serving_if_it_has_forgotten_a_join(is_known, hello, expected):
+def test_last_remaining_member_stops_serving_if_it_has_forgotten_a_join(name, expected):
     members = topology("n1", "n2")
     members.update(force_remove_members(members.state, "n2"))
-    peers = {"n2": KnownPeer(PEER_ID, 1000)} if is_known else {}
-    shake = Handshake(replace(LOCAL, former_ids=(OTHER_ID,)), members.index, peers, joined=True, topology=members)
-    assert_outcome(shake, {"joined": True, **hello}, expected)
+    shake = Handshake(LOCAL, members.index, {}, joined=True, topology=members)
+    assert_outcome(shake, {"name": name, "epoch": 9}, expected)
 
 
 @pytest.mark.parametrize(
