@@ -90,6 +90,11 @@ class Acceptance:
         self.rejected_reason, self._has_left = "this node is no longer a member of the cluster", True
 
     @property
+    def is_accepted(self) -> bool:
+        """Whether any peer has accepted this node since it started."""
+        return self._accepted_by != 0
+
+    @property
     def allows_backups(self) -> bool:
         """Whether the node serves backups, which alone can save the data of a diverged node or of a lone copy."""
         return self.is_diverged or self.rejected_reason in ("", _UNACCEPTED + OUTDATED_COPY)

@@ -128,6 +128,7 @@ class BackupHandler:
             "room_mib": None if room_bytes is None else ceil(room_bytes / (1 << 20)),
             "disk_id": self._context.metrics.resources().get("disk_id"),
             "compresses": getattr(self._context.engine, "compresses", True),
+            "accepted": self._context.links.is_accepted,
             "exportable": {
                 name: [] if self._may_hide_loss(name) else list(each.exportable()) for name, each in exporters.items()
             },
