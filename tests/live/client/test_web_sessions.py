@@ -9,6 +9,7 @@ from types import ModuleType
 import pytest
 
 from tests.live.local_cluster import LocalCluster, local_cluster
+from tests.live.polling import wait_for
 
 pytest.importorskip("django")
 pytest.importorskip("flask_session")
@@ -24,6 +25,7 @@ from kvbus.contrib.cachelib import KvbusCache
 
 VISITORS = 4
 PAUSE_SECONDS = 0.05
+PAGES_AFTER_RESTART = 7
 Visit = Callable[[str], str]
 """Requests a page as one visitor and returns its text."""
 
@@ -94,6 +96,11 @@ def test_sessions_survive_node_failures(cluster: LocalCluster) -> None:
         while not over.wait(PAUSE_SECONDS):
             seen[name].append(visit("/"))
 
+    def wait_for_visits() -> None:
+        """An election takes about as long as a restart, so the next failure could find the visitors still waiting."""
+        goals = {name: len(pages) + PAGES_AFTER_RESTART for name, pages in seen.items()}
+        wait_for(lambda: all(len(seen[name]) >= goal for name, goal in goals.items()), "a visitor gets no more pages")
+
     browsers = {"Django": django_shop(cluster), "Flask": flask_shop(cluster)}
     people = {f"{shop} {number}": browser() for shop, browser in browsers.items() for number in range(VISITORS)}
     seen.update({name: [] for name in people})
@@ -105,6 +112,7 @@ def test_sessions_survive_node_failures(cluster: LocalCluster) -> None:
             cluster.kill(node)
             over.wait(1)
             cluster.start(node)
+            wait_for_visits()
     finally:
         over.set()
         for thread in threads:
