@@ -1,4 +1,4 @@
-# The targets need only Python 3.11 or newer. They build their own environment in .venv.
+# The targets need only Python 3.14 or 3.15. They build their own environment in .venv.
 
 SHELL := /bin/sh
 BIN := .venv/bin
@@ -14,7 +14,7 @@ PARALLEL := --numprocesses $(WORKERS) --dist loadfile
 MINUTES ?= 10
 PYTHON ?= python3
 # This code succeeds on a Python that can create environments and is supported (docs/reference/compatibility.md, "Platforms").
-is_supported = 'import ensurepip, sys, venv; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 15))'
+is_supported = 'import ensurepip, sys, venv; sys.exit(not (3, 14) <= sys.version_info[:2] <= (3, 15))'
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 # Hundreds of processes import the same modules. Without bytecode files, each process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -138,20 +138,12 @@ bench-storage: $(TOOLS)
 	@$(BIN)/python -m benchmarks.storage
 
 # The lock covers the runtime, its extras and the development tools, for every platform and Python version.
-# CI installs the lock only on the oldest and newest Python, so this target checks the wheels and types of the others.
-# Python 3.15 is left out because several locked packages have no wheels for it.
 lock: $(TOOLS)
 	@$(PIP) install uv
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header --no-emit-index-url \
 	  --extra gateway --extra kubernetes --extra redis --extra rocks --extra s3 --extra speed --group dev --group docs --group kubernetes --output-file requirements.lock pyproject.toml
 	@! grep -n -e '://' -e '$(CURDIR)' requirements.lock || { echo "requirements.lock names an address"; exit 1; }
 	@$(MAKE) $(TOOLS)
-	@$(BIN)/pyright --level error --pythonversion 3.14
-	@for version in 3.12 3.13 3.14; do \
-	  $(PIP) download --no-deps --require-hashes --only-binary=:all: --python-version $$version \
-	    --dest .venv/wheels -r requirements.lock || exit 1; \
-	  echo "Python $$version: $$(ls .venv/wheels | wc -l) wheels found"; rm -rf .venv/wheels; \
-	done
 
 clean:
 	@rm -rf build dist tests/interop/node/node_modules .bench .cache .demo .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
@@ -169,8 +161,8 @@ $(DOCS_TOOLS): $(RUNTIME)
 $(RUNTIME): requirements.lock pyproject.toml
 	@set -e; \
 	if ! $(BIN)/python -c $(is_supported) 2>/dev/null; then \
-	  "$(PYTHON)" -c $(is_supported) 2>/dev/null || { echo "kvbus needs Python 3.11 to 3.15 with venv, which $(PYTHON) is not." \
-	    "Install python3 and python3-venv (Debian, Ubuntu), or name another interpreter: make PYTHON=python3.12"; exit 1; }; \
+	  "$(PYTHON)" -c $(is_supported) 2>/dev/null || { echo "kvbus needs Python 3.14 or 3.15 with venv, which $(PYTHON) is not." \
+	    "Install one of them, and name it if it is not python3: make PYTHON=python3.14"; exit 1; }; \
 	  echo "Building .venv with $$("$(PYTHON)" --version); this takes a minute, once."; \
 	  "$(PYTHON)" -m venv --clear .venv; \
 	fi; \

@@ -109,19 +109,25 @@ class Plan:
 
 
 def main(
-    quick: Annotated[bool, typer.Option("--quick", help="Run one round.")] = False,
-    rounds: Annotated[int | None, typer.Option(min=1, help=f"The number of rounds.  [default: {_FULL[0]}]")] = None,
+    quick: Annotated[bool, typer.Option("--quick", description="Run one round.")] = False,
+    rounds: Annotated[
+        int | None, typer.Option(ge=1, description=f"The number of rounds.  [default: {_FULL[0]}]")
+    ] = None,
     seconds: Annotated[
-        float | None, typer.Option(min=0.1, help=f"Seconds per measurement.  [default: {_FULL[1]:g}]")
+        float | None, typer.Option(ge=0.1, description=f"Seconds per measurement.  [default: {_FULL[1]:g}]")
     ] = None,
     only: Annotated[
-        list[str] | None, typer.Option(help="Measure only the targets whose names contain this text. May be repeated.")
+        list[str] | None,
+        typer.Option(description="Measure only the targets whose names contain this text. May be repeated."),
     ] = None,
-    json_file: Annotated[Path | None, typer.Option("--json", help="Write all results to this file.")] = None,
+    json_file: Annotated[Path | None, typer.Option("--json", description="Write all results to this file.")] = None,
     folder: Annotated[
-        Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
+        Path,
+        typer.Option("--dir", description="The directory for temporary data. Use a real disk, or fsync costs nothing."),
     ] = CHECKOUT / ".bench",
-    check: Annotated[bool, typer.Option("--check", help="Exit with status 1 unless every floor is met.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", description="Exit with status 1 unless every floor is met.")
+    ] = False,
 ) -> None:
     """Compare kvbus with etcd and Redis. Systems that are not installed are skipped."""
     default_rounds, default_seconds = _QUICK if quick else _FULL

@@ -65,18 +65,20 @@ _MIB = 1 << 20
 
 
 def main(
-    minutes: Annotated[float, typer.Option(min=0.5, help="The duration of the steady load.")] = 30,
+    minutes: Annotated[float, typer.Option(ge=0.5, description="The duration of the steady load.")] = 30,
     rate: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            help="New AP sessions per second. CP gets a fifth as many. The rate counts as 0.7 S, where S is the rate "
-            "that is sustainable together with the other workloads. Without this option, a search of five minutes "
+            ge=1,
+            description="New AP sessions per second. CP gets a fifth as many. The rate counts as 0.7 S, where S is the "
+            "rate that is sustainable together with the other workloads. Without this option, a search of five minutes "
             "finds S.",
         ),
     ] = None,
-    spike: Annotated[bool, typer.Option("--spike", help="Add two minutes at 3 S, and check the recovery.")] = False,
-    result: Annotated[Path, typer.Option("--json", help="The file for the samples.")] = Path("endurance.json"),
+    spike: Annotated[
+        bool, typer.Option("--spike", description="Add two minutes at 3 S, and check the recovery.")
+    ] = False,
+    result: Annotated[Path, typer.Option("--json", description="The file for the samples.")] = Path("endurance.json"),
 ) -> None:
     """Run mixed workloads on three nodes, with a rolling restart in the middle. Exit with 1 if a check fails."""
     if result.is_dir() or not os.access(result.parent, os.W_OK):

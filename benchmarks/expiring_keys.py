@@ -55,9 +55,11 @@ class Sample(NamedTuple):
 
 
 def main(
-    rate: Annotated[int, typer.Option(min=1, help="New keys per second.")],
-    mode: Annotated[Mode, typer.Option(help="The mode of the keyspace.")] = Mode.AP,
-    single: Annotated[bool, typer.Option("--single", help=f"Put one key per request, not {_BATCH_KEYS}.")] = False,
+    rate: Annotated[int, typer.Option(ge=1, description="New keys per second.")],
+    mode: Annotated[Mode, typer.Option(description="The mode of the keyspace.")] = Mode.AP,
+    single: Annotated[
+        bool, typer.Option("--single", description=f"Put one key per request, not {_BATCH_KEYS}.")
+    ] = False,
 ) -> None:
     """Write new keys with a TTL to three nodes. Exit with 1 if the rate is not sustainable."""
     os.environ.update(_SETTINGS)

@@ -57,7 +57,7 @@ async def _load_kvbus(addresses: str, ports: Sequence[int], seconds: float) -> t
         has_failed = False
         try:
             await call(str(randrange(_KEYS)))
-        except (ClientError, RedisError):
+        except ClientError, RedisError:
             has_failed = True
         calls[name].append(Call(due, monotonic() - start - due, has_failed))
 

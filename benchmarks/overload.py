@@ -40,8 +40,8 @@ Offer = Callable[[int, float, float], Counter[str]]
 
 
 def main(
-    seconds: Annotated[float, typer.Option(min=1, help="The duration of each measurement.")] = 4,
-    result: Annotated[Path, typer.Option("--json", help="The file for the results.")] = Path("overload.json"),
+    seconds: Annotated[float, typer.Option(ge=1, description="The duration of each measurement.")] = 4,
+    result: Annotated[Path, typer.Option("--json", description="The file for the results.")] = Path("overload.json"),
 ) -> None:
     """Offer up to four times the capacity to three nodes of kvbus and of etcd. The run takes about four minutes."""
     if result.is_dir() or not os.access(result.parent, os.W_OK):

@@ -40,8 +40,8 @@ _wait_for = partial(wait_for, seconds=1200, pause_seconds=1)
 
 
 def main(
-    keys: Annotated[int, typer.Option(min=1, help="The number of keys that change during the outage.")] = 100_000,
-    away: Annotated[float, typer.Option(min=5, help="The duration of the outage in seconds.")] = 600,
+    keys: Annotated[int, typer.Option(ge=1, description="The number of keys that change during the outage.")] = 100_000,
+    away: Annotated[float, typer.Option(ge=5, description="The duration of the outage in seconds.")] = 600,
 ) -> None:
     """Measure latency and WAN traffic while one of two data centres fails and recovers."""
     with TemporaryCluster(sites=Sites.of({"east": 3, "west": 3}), delay_ms=_DELAY_MS) as cluster:

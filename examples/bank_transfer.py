@@ -32,7 +32,7 @@ def transfer(client: Client, source: str, target: str, amount: int) -> bool:
             client.transact(move, id=transfer_id)
         except InsufficientFunds:
             return False
-        except (RequestTimeout, TxnConflict):
+        except RequestTimeout, TxnConflict:
             continue  # If an earlier attempt was applied after all, the id prevents a second transfer.
         return True
 

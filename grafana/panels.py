@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TypeVar
 
 from grafana_foundation_sdk.builders import common, dashboard, prometheus, stat, statetimeline, timeseries
 from grafana_foundation_sdk.models import common as looks
 from grafana_foundation_sdk.models import dashboard as model
 
-_Panel = TypeVar("_Panel", timeseries.Panel, stat.Panel, statetimeline.Panel)
 PROMETHEUS = model.DataSourceRef(type_val="prometheus", uid="${datasource}")
 # Select the data source from provisioning/datasources by default. Its name is also its uid.
 _DATA_SOURCE = model.VariableOption(selected=True, text="kvbus", value="kvbus")
@@ -186,9 +184,9 @@ def board(
     return whole
 
 
-def _finish(
-    panel: _Panel, title: str, description: str, queries: Mapping[str, str], unit: str, width: int, height: int
-) -> _Panel:
+def _finish[Panel: (timeseries.Panel, stat.Panel, statetimeline.Panel)](
+    panel: Panel, title: str, description: str, queries: Mapping[str, str], unit: str, width: int, height: int
+) -> Panel:
     for letter, (legend, query) in zip("ABCDEFGH", queries.items(), strict=False):
         made = prometheus.Dataquery().expr(expression(query)).legend_format(legend).ref_id(letter)
         # A range query would keep showing the last value of a series that has ended.

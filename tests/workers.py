@@ -6,7 +6,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
 
-from kvbus.ports.worker import Argument, Result, keep_on
+from kvbus.ports.worker import keep_on
 
 
 class HandWorker:
@@ -19,7 +19,7 @@ class HandWorker:
     def give_way(self) -> Callable[[], object]:
         return keep_on
 
-    def submit(
+    def submit[Argument, Result](
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         self.jobs.append(partial(_do, job, argument, done))
@@ -40,7 +40,9 @@ class HandWorker:
             pass
 
 
-def _do(job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]) -> None:
+def _do[Argument, Result](
+    job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
+) -> None:
     outcome: Result | Exception
     try:
         outcome = job(argument)

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 45
     # The scripts in .ci install Debian's packages. The tests need root, network namespaces and mounts.
     container: &debian
-      image: node:22-bookworm
+      image: node:26-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v7
@@ -38,7 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         # The oldest and the newest supported version.
-        python: ["3.11", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
@@ -113,5 +113,5 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make soak MINUTES=30

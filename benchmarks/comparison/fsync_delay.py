@@ -19,11 +19,8 @@ from heapq import heappop, heappush
 from pathlib import Path
 from threading import Thread
 from time import monotonic
-from typing import TypeVar
 
 from benchmarks.harness.measurement import BenchmarkError
-
-_T = TypeVar("_T")
 
 # The numbers of the system calls seccomp, fsync and fdatasync.
 _SYSCALLS = {"x86_64": (317, 74, 75), "aarch64": (277, 82, 83)}
@@ -62,7 +59,7 @@ class FsyncDelay:
         self._is_closed = False
         self._thread: Thread | None = None
 
-    def start(self, spawn: Callable[[], _T]) -> _T:
+    def start[T](self, spawn: Callable[[], T]) -> T:
         """Call ``spawn`` in a thread whose child processes inherit the filter, and return its result."""
         with ThreadPoolExecutor(1) as thread:
             listener = thread.submit(_filter_this_thread).result()

@@ -73,15 +73,19 @@ def _start_mongodb(children: Children, load: dict[str, object]) -> Store:
 
 
 def main(
-    words: Annotated[list[str] | None, typer.Argument(help="Run only the cases whose name has one of these.")] = None,
-    modes: Annotated[list[str] | None, typer.Option("--mode", help="ap or cp. The default is both.")] = None,
-    keys: Annotated[int, typer.Option(min=100, help="The number of keys. A tenant has 100 of them.")] = 50_000,
-    value_bytes: Annotated[int, typer.Option(min=42, help="The size of a value's JSON.")] = 42,
-    ttl_ms: Annotated[int | None, typer.Option(help="The values' TTL, which must outlast the run.")] = None,
-    rounds: Annotated[int, typer.Option(min=1)] = 3,
-    seconds: Annotated[float, typer.Option(help="The minimum duration of a round.")] = 0.4,
-    baseline: Annotated[Path | None, typer.Option(help="The Python interpreter of another installation.")] = None,
-    mongodb: Annotated[bool, typer.Option("--mongodb", help="Use MongoDB as the baseline.")] = False,
+    words: Annotated[
+        list[str] | None, typer.Argument(description="Run only the cases whose name has one of these.")
+    ] = None,
+    modes: Annotated[list[str] | None, typer.Option("--mode", description="ap or cp. The default is both.")] = None,
+    keys: Annotated[int, typer.Option(ge=100, description="The number of keys. A tenant has 100 of them.")] = 50_000,
+    value_bytes: Annotated[int, typer.Option(ge=42, description="The size of a value's JSON.")] = 42,
+    ttl_ms: Annotated[int | None, typer.Option(description="The values' TTL, which must outlast the run.")] = None,
+    rounds: Annotated[int, typer.Option(ge=1)] = 3,
+    seconds: Annotated[float, typer.Option(description="The minimum duration of a round.")] = 0.4,
+    baseline: Annotated[
+        Path | None, typer.Option(description="The Python interpreter of another installation.")
+    ] = None,
+    mongodb: Annotated[bool, typer.Option("--mongodb", description="Use MongoDB as the baseline.")] = False,
 ) -> None:
     """Time everyday calls, optionally in turns with another version of kvbus or with MongoDB."""
     if mongodb and (remedy := "omit --baseline" if baseline else MongoDb.missing()):

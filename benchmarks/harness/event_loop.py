@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from importlib.metadata import PackageNotFoundError, version
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
 def uvloop_version() -> str | None:
@@ -18,7 +15,7 @@ def uvloop_version() -> str | None:
         return None
 
 
-def run(main: Coroutine[object, object, Result]) -> Result:
+def run[Result](main: Coroutine[object, object, Result]) -> Result:
     """Run ``main`` to completion, and return its result."""
     if uvloop_version() is None:
         return asyncio.run(main)

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from time import perf_counter
-from typing import TypeVar
 
 from benchmarks.harness.event_loop import uvloop_version
 
@@ -20,8 +19,6 @@ _RECORD_BYTES = 200
 _MAX_ATTEMPTS = 3
 STOLEN_PERCENT = 5.0
 """The CPU steal, in percent, above which a measurement on a virtual machine is repeated."""
-
-Result = TypeVar("Result")
 
 
 def describe_machine(folder: Path) -> dict[str, object]:
@@ -96,7 +93,7 @@ class CpuTime:
         return 100 * (self.stolen - before.stolen) / elapsed if elapsed > 0 else 0.0
 
 
-def least_disturbed(
+def least_disturbed[Result](
     measure: Callable[[], Result],
     *,
     cpu_time: Callable[[], CpuTime] = CpuTime.read,

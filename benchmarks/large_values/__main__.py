@@ -45,19 +45,22 @@ def _children() -> Generator[Children]:
 
 
 def main(
-    value_bytes: Annotated[list[int] | None, typer.Option(min=100, help="The default is 1000 and 10000.")] = None,
-    content: Annotated[list[Content] | None, typer.Option(help="The default is both.")] = None,
+    value_bytes: Annotated[list[int] | None, typer.Option(ge=100, description="The default is 1000 and 10000.")] = None,
+    content: Annotated[list[Content] | None, typer.Option(description="The default is both.")] = None,
     budgets: Annotated[
-        list[float] | None, typer.Option(min=0.01, help="The data as a multiple of the budget: 0.25 and 10 by default.")
+        list[float] | None,
+        typer.Option(ge=0.01, description="The data as a multiple of the budget: 0.25 and 10 by default."),
     ] = None,
-    budget_mib: Annotated[int, typer.Option(min=8, help="Each node's memory budget.")] = 96,
-    engine: Annotated[str, typer.Option(help="The storage engine.")] = "lsm",
-    rounds: Annotated[int, typer.Option(min=1)] = 3,
-    seconds: Annotated[float, typer.Option(min=0.1, help="The length of a round.")] = 3,
-    steady: Annotated[float | None, typer.Option(metavar="SECONDS", min=1, help="Run the steady case.")] = None,
-    mode: Annotated[str, typer.Option(help="The mode of the steady case.")] = "ap",
-    rate: Annotated[float | None, typer.Option(min=1, help="Its puts per second, or half of the maximum.")] = None,
-    etcd: Annotated[bool, typer.Option(help="Run the steady case on etcd too.")] = True,
+    budget_mib: Annotated[int, typer.Option(ge=8, description="Each node's memory budget.")] = 96,
+    engine: Annotated[str, typer.Option(description="The storage engine.")] = "lsm",
+    rounds: Annotated[int, typer.Option(ge=1)] = 3,
+    seconds: Annotated[float, typer.Option(ge=0.1, description="The length of a round.")] = 3,
+    steady: Annotated[float | None, typer.Option(metavar="SECONDS", ge=1, description="Run the steady case.")] = None,
+    mode: Annotated[str, typer.Option(description="The mode of the steady case.")] = "ap",
+    rate: Annotated[
+        float | None, typer.Option(ge=1, description="Its puts per second, or half of the maximum.")
+    ] = None,
+    etcd: Annotated[bool, typer.Option(description="Run the steady case on etcd too.")] = True,
 ) -> None:
     """Measure large values on three local nodes. The benchmark needs Linux."""
     has_failed = False

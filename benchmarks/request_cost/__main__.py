@@ -12,8 +12,6 @@ bytes that the nodes hash, send to each other and write for them. Flushes and co
 ``list`` reads a collection with the blocking client: the 100 values of one hash tag, or those of 16 tags.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys
@@ -34,13 +32,16 @@ from tests.live.ports import free_base_port
 
 def main(
     prefixes: Annotated[
-        list[str] | None, typer.Argument(metavar="[CASE]...", help='Cases or their first words, such as "ap put".')
+        list[str] | None,
+        typer.Argument(metavar="[CASE]...", description='Cases or their first words, such as "ap put".'),
     ] = None,
-    ledger: Annotated[bool, typer.Option("--ledger", help="List the cost of each function.")] = False,
-    check: Annotated[bool, typer.Option("--check", help="Exit with status 1 if a cost has risen by over 1 %.")] = False,
-    update: Annotated[bool, typer.Option("--update", help="Write the results to the committed table.")] = False,
+    ledger: Annotated[bool, typer.Option("--ledger", description="List the cost of each function.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", description="Exit with status 1 if a cost has risen by over 1 %.")
+    ] = False,
+    update: Annotated[bool, typer.Option("--update", description="Write the results to the committed table.")] = False,
 ) -> None:
-    """Count the bytecodes, calls, steps, wake-ups and fsyncs per key. The benchmark needs Linux and Python 3.11."""
+    """Count the bytecodes, calls, steps, wake-ups and fsyncs per key. The benchmark needs Linux and Python 3.14."""
     cases = _select(prefixes) if prefixes else CASES
     if check and update:
         raise typer.BadParameter("pass either --check or --update")

@@ -18,7 +18,7 @@ from functools import partial
 from random import Random
 from resource import RUSAGE_SELF, RUSAGE_THREAD, getrusage
 from selectors import PollSelector
-from typing import Any, TypeVarTuple
+from typing import Any
 from unittest.mock import patch
 
 import zmq
@@ -32,8 +32,6 @@ NEVER_SECONDS = 3600.0
 """A limit in real time that no run reaches."""
 _WALL_OFFSET_SECONDS = 1_800_000_000
 _ZMQ_TIMERS = (zmq.HEARTBEAT_IVL, zmq.HANDSHAKE_IVL, zmq.CONNECT_TIMEOUT, zmq.RECONNECT_IVL_MAX)
-
-Args = TypeVarTuple("Args")
 
 
 class Lockstep:
@@ -100,15 +98,15 @@ class _NodeLoop(asyncio.SelectorEventLoop):
         super().__init__(PollSelector())
         self._wake_up = wake_up
 
-    def add_reader(self, fd: Any, callback: Callable[[*Args], object], *args: *Args) -> None:
+    def add_reader[*Args](self, fd: Any, callback: Callable[[*Args], object], *args: *Args) -> None:
         super().add_reader(fd, partial(self._wake_up, callback, *args))
 
-    def call_at(
+    def call_at[*Args](
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return super().call_at(when, partial(self._wake_up, callback, *args), context=context)
 
-    def call_soon(
+    def call_soon[*Args](
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
         return super().call_soon(partial(self._wake_up, callback, *args), context=context)
@@ -154,6 +152,6 @@ def _is_asleep(thread: str) -> bool:
     try:
         with open(f"/proc/self/task/{thread}/stat", "rb", buffering=0) as file:
             return b") S" in file.read(64)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         # The thread has just exited, so the check must be repeated.
         return False

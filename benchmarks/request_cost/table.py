@@ -1,7 +1,5 @@
 """The cases, the committed table of their costs, and the comparison with that table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import product
 from pathlib import Path
@@ -9,7 +7,7 @@ from typing import NamedTuple
 
 from benchmarks.harness.measurement import BenchmarkError
 
-PYTHON = "3.11"
+PYTHON = "3.14"
 PATH = Path(__file__).with_name(f"python{PYTHON}.txt")
 _LOADS = (*map(" ".join, product(("put", "get"), ("x1", "x64", "client", "batch"))), "put shared")
 _LARGE_LOADS = ("put 10k", "get 10k")

@@ -10,12 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 # A node normally runs on uvloop, which has no bytecodes.
 _NOT_COUNTED = (str(Path(__file__).parent), str(Path(asyncio.__file__).parent), selectors.__file__)
-
-Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
@@ -43,7 +41,7 @@ class Tracer:
         for counts in self._functions.values():
             counts.bytecodes = counts.calls = 0
 
-    def run(self, function: Callable[..., Result], *arguments: object, **keywords: object) -> Result:
+    def run[Result](self, function: Callable[..., Result], *arguments: object, **keywords: object) -> Result:
         """Call ``function``, and count its work if this tracer is enabled."""
         sys.settrace(self.on_call if self._is_enabled else None)
         try:

@@ -78,12 +78,16 @@ def _changes(per_machine: int, raft_groups: int | None, loses_power: bool) -> It
 
 
 def main(
-    only: Annotated[str, typer.Option(help="Run only this part: capacity or changes.")] = "",
-    per_machine: Annotated[int, typer.Option(min=1, max=16, help="The number of nodes on each machine.")] = 8,
-    raft_groups: Annotated[int | None, typer.Option(help="The default is the number that kvbus init chooses.")] = None,
-    seconds: Annotated[float, typer.Option(min=0.01, help="Virtual seconds per measurement of single puts.")] = 0.15,
+    only: Annotated[str, typer.Option(description="Run only this part: capacity or changes.")] = "",
+    per_machine: Annotated[int, typer.Option(ge=1, le=16, description="The number of nodes on each machine.")] = 8,
+    raft_groups: Annotated[
+        int | None, typer.Option(description="The default is the number that kvbus init chooses.")
+    ] = None,
+    seconds: Annotated[
+        float, typer.Option(ge=0.01, description="Virtual seconds per measurement of single puts.")
+    ] = 0.15,
     power_failure: Annotated[
-        bool, typer.Option(help="The failing machine loses its power instead of crashing.")
+        bool, typer.Option(description="The failing machine loses its power instead of crashing.")
     ] = False,
 ) -> None:
     """Measure the capacity of simulated machines, and the cost of adding and removing one."""

@@ -8,7 +8,7 @@ from itertools import cycle
 from queue import SimpleQueue
 from random import Random
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from benchmarks.harness.measurement import VALUE_BYTES, BenchmarkError
 from benchmarks.scale.cluster import AP, CP, Call, Machines
@@ -16,7 +16,6 @@ from kvbus.client.replies import Outcome
 from kvbus.sim.client import ClientShell
 
 _VALUE = b"v" * VALUE_BYTES
-_Result = TypeVar("_Result")
 
 
 class Load(NamedTuple):
@@ -50,7 +49,7 @@ class Capacity(NamedTuple):
     mean: float
 
 
-def _count_lines(function: Callable[[], _Result]) -> tuple[_Result, int]:
+def _count_lines[Result](function: Callable[[], Result]) -> tuple[Result, int]:
     if sys.gettrace():
         # The enclosing call counts these lines.
         return function(), 0

@@ -78,15 +78,24 @@ class Plan:
 
 
 def main(
-    quick: Annotated[bool, typer.Option("--quick", help="Run a smoke test: one round with little data.")] = False,
-    rounds: Annotated[int | None, typer.Option(min=1, help=f"The number of rounds.  [default: {_FULL_ROUNDS}]")] = None,
-    only: Annotated[list[str] | None, typer.Option(help="Measure only this store. May be repeated.")] = None,
-    main_only: Annotated[bool, typer.Option("--main", help="Measure only synced values of 100 bytes.")] = False,
-    output: Annotated[Literal["table", "json"], typer.Option("--output", "-o", help="The output format.")] = "table",
+    quick: Annotated[
+        bool, typer.Option("--quick", description="Run a smoke test: one round with little data.")
+    ] = False,
+    rounds: Annotated[
+        int | None, typer.Option(ge=1, description=f"The number of rounds.  [default: {_FULL_ROUNDS}]")
+    ] = None,
+    only: Annotated[list[str] | None, typer.Option(description="Measure only this store. May be repeated.")] = None,
+    main_only: Annotated[bool, typer.Option("--main", description="Measure only synced values of 100 bytes.")] = False,
+    output: Annotated[
+        Literal["table", "json"], typer.Option("--output", "-o", description="The output format.")
+    ] = "table",
     folder: Annotated[
-        Path, typer.Option("--dir", help="The directory for temporary data. Use a real disk, or fsync costs nothing.")
+        Path,
+        typer.Option("--dir", description="The directory for temporary data. Use a real disk, or fsync costs nothing."),
     ] = CHECKOUT / ".bench",
-    check: Annotated[bool, typer.Option("--check", help="Exit with status 1 unless every floor is met.")] = False,
+    check: Annotated[
+        bool, typer.Option("--check", description="Exit with status 1 unless every floor is met.")
+    ] = False,
 ) -> None:
     """Compare the kvbus engine with other embedded stores. Stores that are not installed are listed and skipped."""
     plan = Plan.choose(only or [], quick=quick, rounds=rounds)

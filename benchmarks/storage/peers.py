@@ -104,7 +104,7 @@ class LevelStore(_Peer):
 
     def _changed(self) -> bool:
         before, self._stats = self._stats, self._db.get_property(b"leveldb.stats")
-        return before != self._stats
+        return bool(before != self._stats)
 
 
 class RocksStore(_Peer):

@@ -10,7 +10,6 @@ from functools import partial
 from multiprocessing import get_context
 
 from kvbus.errors import WorkerDied
-from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
 from kvbus.runtime.process_worker import init_worker_process, run_off_disk_cpus
 
@@ -38,7 +37,7 @@ class PolledWorker:
         """The function that a job calls between small units of work to yield the CPU (see the port)."""
         return CpuYield()
 
-    def submit(
+    def submit[Argument, Result](
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         """Run ``job(argument)`` in the worker process. A later :meth:`poll` calls ``done``."""
@@ -66,7 +65,7 @@ class PolledWorker:
             process.join()
 
 
-def _deliver_result(future: Future[Result], done: Callable[[Result | Exception], object]) -> None:
+def _deliver_result[Result](future: Future[Result], done: Callable[[Result | Exception], object]) -> None:
     error = future.exception()
     if isinstance(error, BrokenProcessPool):
         raise WorkerDied("the worker process died in the middle of a job") from error

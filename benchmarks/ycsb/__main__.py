@@ -33,15 +33,17 @@ _ROWS = {f"{mix}:{kind}": (mix, kind) for mix, kind in product(Workload, Callers
 
 def main(
     *,
-    workload: Annotated[list[Workload] | None, typer.Option(help="The default is all.")] = None,
-    callers: Annotated[list[Callers] | None, typer.Option(help="The default is all.")] = None,
+    workload: Annotated[list[Workload] | None, typer.Option(description="The default is all.")] = None,
+    callers: Annotated[list[Callers] | None, typer.Option(description="The default is all.")] = None,
     row: Annotated[
         list[str] | None,
-        typer.Option(metavar="WORKLOAD:CALLERS", help="Measure only this row, such as b:workers. It can be repeated."),
+        typer.Option(
+            metavar="WORKLOAD:CALLERS", description="Measure only this row, such as b:workers. It can be repeated."
+        ),
     ] = None,
-    rounds: Annotated[int, typer.Option(min=1)] = 3,
-    seconds: Annotated[float, typer.Option(min=0.1, help="The length of a round.")] = 2,
-    keys: Annotated[int, typer.Option(min=1, help="The number of records.")] = 20_000,
+    rounds: Annotated[int, typer.Option(ge=1)] = 3,
+    seconds: Annotated[float, typer.Option(ge=0.1, description="The length of a round.")] = 2,
+    keys: Annotated[int, typer.Option(ge=1, description="The number of records.")] = 20_000,
 ) -> None:
     """Run YCSB through each store's Python client, on three local members of each store."""
     rows = chosen_rows(workload or (), callers or (), row or ())

@@ -87,7 +87,7 @@ def _workers(targets: Sequence[Target], keys: Keys) -> Generator[Run]:
             for pipe in pipes:
                 pipe.recv()
             yield run
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise BenchmarkError("a worker process has exited; its error, if any, is printed above") from None
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import accumulate
 from random import Random, choice, choices, random
 from time import monotonic
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from benchmarks.harness.measurement import WARMUP_SECONDS, Sample
 
@@ -22,8 +22,6 @@ RECORDS: list[Record] = [
 """The records from which updates choose. Each has a counter and ten fields of 100 characters."""
 _ZIPF_EXPONENT = 0.99
 
-Result = TypeVar("Result")
-
 
 class Workload(StrEnum):
     """A updates in half of its calls, and B in 5 %. F reads, modifies and writes in half. The other calls read."""
@@ -34,7 +32,7 @@ class Workload(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Calls(Generic[Result]):
+class Calls[Result]:
     """The operations of one client. ``read`` raises if its key is missing, and ``modify`` never loses an update."""
 
     read: Callable[[str], Result]
@@ -129,7 +127,7 @@ class Round:
         errors = [error for tally in tallies for error in tally.errors]
         return Sample.of(latencies_us, seconds, len(errors), "".join(errors[-1:]))
 
-    def _draw_calls(self, calls: Calls[Result], keys: Keys) -> Iterator[Callable[[], Result]]:
+    def _draw_calls[Result](self, calls: Calls[Result], keys: Keys) -> Iterator[Callable[[], Result]]:
         write_share = 0.05 if self._workload is Workload.B else 0.5
         while monotonic() < self._end:
             key = keys.draw()

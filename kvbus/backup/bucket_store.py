@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from threading import Event
 from time import monotonic
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
@@ -20,7 +20,6 @@ from kvbus.errors import ConfigError
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config
 
-T = TypeVar("T")
 
 RETRY_SECONDS = 300.0
 """The time for which a request is retried after a transient failure."""
@@ -102,7 +101,7 @@ class BucketStore:
         result = self._request(lambda: store.put(path, data, use_multipart=False))
         self.is_versioned = result["version"] not in (None, "null")
 
-    def _request(self, send: Callable[[], T], *, may_be_missing: bool = False) -> T:
+    def _request[T](self, send: Callable[[], T], *, may_be_missing: bool = False) -> T:
         """Send a request, and retry it with exponential backoff. All requests of this class are idempotent."""
         deadline, backoff = monotonic() + RETRY_SECONDS, FIRST_BACKOFF_SECONDS
         while True:

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import NamedTuple, Self, TypeVar, cast
+from typing import NamedTuple, Self, cast
 
 from kvbus.backup.repository import Repository
 from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.client import AsyncClient
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError
-
-T = TypeVar("T")
 
 
 class Endpoint(NamedTuple):
@@ -48,7 +46,7 @@ class Driver:
         for client in self._clients.values():
             await client.close()
 
-    async def run(self, procedure: Procedure[T]) -> T:
+    async def run[T](self, procedure: Procedure[T]) -> T:
         """Perform all steps of a procedure, and return its result."""
         result: object = None
         while True:

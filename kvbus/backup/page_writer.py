@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import time_ns
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvbus.client import AsyncClient, GetReply, PutReply
 from kvbus.client.api.scan import ScanPage
@@ -34,8 +34,6 @@ _BACKOFF_SECONDS = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
 # UnknownKeyspace is retried, because a new keyspace takes time to reach every node. The restore waits for the members
 # that respond to its survey, but a member that was unreachable then may not know a new AP keyspace yet.
 _PERMANENT = (BadRequest, TooLarge, Unauthorized, Unsupported)
-
-Reply = TypeVar("Reply", GetReply, PutReply, ScanPage)
 
 
 class BulkClient(AsyncClient):
@@ -200,7 +198,7 @@ def _missing_siblings(rows: Sequence[_Row], siblings: Sequence[_Row], reads: Seq
     return missing
 
 
-async def with_retries(
+async def with_retries[Reply: (GetReply, PutReply, ScanPage)](
     operations: Sequence[Callable[[], Awaitable[Reply]]],
     on_limit: Callable[[int, ClientError], None] | None = None,
     make_room: Callable[[], Awaitable[object]] | None = None,

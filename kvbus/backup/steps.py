@@ -7,10 +7,9 @@ sockets and files, and the simulator runs the same procedures in virtual time.
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
-T = TypeVar("T")
-Reply: TypeAlias = Mapping[str, Any]
+type Reply = Mapping[str, Any]
 
 
 class Discover(NamedTuple):
@@ -53,8 +52,8 @@ class Parallel(NamedTuple):
     procedures: Sequence[Procedure[Any]]
 
 
-Step: TypeAlias = Discover | AdminRequest | Get | Store | Sleep | Parallel
-Procedure: TypeAlias = Generator[Step, Any, T]
+type Step = Discover | AdminRequest | Get | Store | Sleep | Parallel
+type Procedure[T] = Generator[Step, Any, T]
 
 
 def single(step: Step) -> Procedure[Any]:

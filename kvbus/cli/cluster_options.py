@@ -48,7 +48,10 @@ _OPTIONS = {
     "folder": Annotated[
         Path | None,
         typer.Option(
-            "--dir", help="Directory of a local cluster (or set KVBUS_DIR).", rich_help_panel=_PANEL, is_eager=True
+            "--dir",
+            description="Directory of a local cluster (or set KVBUS_DIR).",
+            rich_help_panel=_PANEL,
+            is_eager=True,
         ),
     ],
     "connect": Annotated[
@@ -56,7 +59,7 @@ _OPTIONS = {
         typer.Option(
             "--connect",
             metavar="tcp://HOST:PORT[,…]",
-            help="Node addresses to try, in order, or a kvbus:// URL (or set KVBUS_CONNECT).",
+            description="Node addresses to try, in order, or a kvbus:// URL (or set KVBUS_CONNECT).",
             callback=_apply_url,
             is_eager=True,
             rich_help_panel=_PANEL,

@@ -54,7 +54,7 @@ class PlainGroup(TyperGroup):
 
 def _with_plain_types(params: Any) -> Any:
     for param in params:
-        # The method is not part of Typer's public API. Versions before 0.28 show their own placeholders.
+        # The method is not part of Typer's public API. A version without it shows its own placeholders.
         if hasattr(param, "display_type_rich"):
             param.display_type_rich = partial(_plain_type, param.display_type_rich, _placeholders_for(param))
     return params

@@ -84,7 +84,7 @@ class KeyArguments:
     def _parse(self, given: str, option: str) -> Key:
         try:
             parsed: object = json.loads(given, object_hook=_uuid)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             parsed = None
         if not isinstance(parsed, str | list) or parsed == []:
             raise typer.BadParameter(f"must be {_ARRAY}", param_hint=option)

@@ -121,7 +121,7 @@ class _Commands(LazyGroup):
 
 app = typer.Typer(
     cls=_Commands,
-    help=_HELP,
+    description=_HELP,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
@@ -137,11 +137,11 @@ def _print_version(wanted: bool) -> None:
 @app.callback()
 def common_options(
     show: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, description="Print the version.")
     ] = False,
     key: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Credentials file for a secured cluster (or set KVBUS_KEY)."),
+        typer.Option(metavar="FILE", description="Credentials file for a secured cluster (or set KVBUS_KEY)."),
     ] = None,
 ) -> None:
     """Apply the options that are common to all commands."""

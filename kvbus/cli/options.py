@@ -25,31 +25,33 @@ def _key(context: typer.Context, given: str) -> str:
     return given
 
 
-OutputOption = Annotated[Output, typer.Option("--output", "-o", help="Output format.")]
+OutputOption = Annotated[Output, typer.Option("--output", "-o", description="Output format.")]
 ValueOutputOption = Annotated[
     Output | None,
     typer.Option(
         "--output",
         "-o",
-        help="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
+        description="Output format. By default, a terminal gets a table and a pipe or file gets only the value.",
     ),
 ]
-KeyspaceOption = Annotated[str, typer.Option("--ks", "--keyspace", help="Keyspace to use.", metavar="KEYSPACE")]
+KeyspaceOption = Annotated[str, typer.Option("--ks", "--keyspace", description="Keyspace to use.", metavar="KEYSPACE")]
 ReadQuorumOption = Annotated[
     int | None,
-    typer.Option("--r", min=1, max=255, help="Number of replicas that must respond.", rich_help_panel=_QUORUM),
+    typer.Option("--r", ge=1, le=255, description="Number of replicas that must respond.", rich_help_panel=_QUORUM),
 ]
 WriteQuorumOption = Annotated[
     int | None,
-    typer.Option("--w", min=1, max=255, help="Number of replicas that must store the write.", rich_help_panel=_QUORUM),
+    typer.Option(
+        "--w", ge=1, le=255, description="Number of replicas that must store the write.", rich_help_panel=_QUORUM
+    ),
 ]
 ReadPrimariesOption = Annotated[
     int | None,
     typer.Option(
         "--pr",
-        min=1,
-        max=255,
-        help="Like --r, but do not count fallback nodes that stand in for an unreachable replica.",
+        ge=1,
+        le=255,
+        description="Like --r, but do not count fallback nodes that stand in for an unreachable replica.",
         rich_help_panel=_QUORUM,
     ),
 ]
@@ -57,9 +59,9 @@ WritePrimariesOption = Annotated[
     int | None,
     typer.Option(
         "--pw",
-        min=1,
-        max=255,
-        help="Like --w, but do not count fallback nodes that stand in for an unreachable replica.",
+        ge=1,
+        le=255,
+        description="Like --w, but do not count fallback nodes that stand in for an unreachable replica.",
         rich_help_panel=_QUORUM,
     ),
 ]
@@ -67,7 +69,7 @@ LevelOption = Annotated[
     str | None,
     typer.Option(
         "--cl",
-        help=f"Consistency level, instead of a number: {', '.join(LEVELS)}.",
+        description=f"Consistency level, instead of a number: {', '.join(LEVELS)}.",
         callback=_level,
         rich_help_panel=_QUORUM,
     ),
@@ -77,39 +79,46 @@ ContextOption = Annotated[
     typer.Option(
         "--ctx",
         metavar="HEX",
-        help="Causal context from an earlier get. Versions written since then are kept.",
+        description="Causal context from an earlier get. Versions written since then are kept.",
     ),
 ]
 DeleteContextOption = Annotated[
     str | None,
     typer.Option(
-        "--ctx", metavar="HEX", help="Causal context from an earlier get. Only the versions it covers are deleted."
+        "--ctx",
+        metavar="HEX",
+        description="Causal context from an earlier get. Only the versions it covers are deleted.",
     ),
 ]
 TtlOption = Annotated[
-    int | None, typer.Option("--ttl-ms", min=1, max=1 << 46, help="Expire the value after this many milliseconds.")
+    int | None, typer.Option("--ttl-ms", ge=1, le=1 << 46, description="Expire the value after this many milliseconds.")
 ]
 DeadlineOption = Annotated[
     int,
     typer.Option(
-        "--deadline-ms", min=1, max=600_000, help="Request timeout in milliseconds.", callback=note_deadline_option
+        "--deadline-ms", ge=1, le=600_000, description="Request timeout in milliseconds.", callback=note_deadline_option
     ),
 ]
 ReceiptOption = Annotated[
-    bool, typer.Option("--receipt", help="Show which replicas responded and the resulting guarantee.")
+    bool, typer.Option("--receipt", description="Show which replicas responded and the resulting guarantee.")
 ]
-StaleOption = Annotated[bool, typer.Option("--stale", help="Allow a stale read from any replica (CP keyspaces).")]
+StaleOption = Annotated[
+    bool, typer.Option("--stale", description="Allow a stale read from any replica (CP keyspaces).")
+]
 DebugOption = Annotated[
-    bool, typer.Option("--debug", help="Show the causal context (the token for --ctx) and the writes that it covers.")
+    bool,
+    typer.Option("--debug", description="Show the causal context (the token for --ctx) and the writes that it covers."),
 ]
 EngineOption = Annotated[
     str,
     typer.Option(
-        "--engine", metavar="ENGINE", help="Storage engine that wrote the files, as named in the node's configuration."
+        "--engine",
+        metavar="ENGINE",
+        description="Storage engine that wrote the files, as named in the node's configuration.",
     ),
 ]
 KeyArgument = Annotated[
-    str, typer.Argument(metavar="KEY", help="The key, stored as UTF-8.", callback=_key, show_default=False)
+    str, typer.Argument(metavar="KEY", description="The key, stored as UTF-8.", callback=_key, show_default=False)
 ]
 PartsOption = Annotated[
     str | None,
@@ -117,16 +126,16 @@ PartsOption = Annotated[
         "--parts",
         metavar="JSON",
         is_eager=True,
-        help="""The parts of a collection's key, such as '["acme", 88]'. The first argument is then the collection's """
-        """prefix. A UUID is {"uuid": "…"}, and a string key is a JSON string.""",
+        description="""The parts of a collection's key, such as '["acme", 88]'. The first argument is then the """
+        """collection's prefix. A UUID is {"uuid": "…"}, and a string key is a JSON string.""",
     ),
 ]
 HashTagOption = Annotated[
     bool | None,
     typer.Option(
         "--hash-tag/--no-hash-tag",
-        help="With --parts, whether the collection has a hash tag. By default, its existing keys decide, or else the "
-        "keyspace's placement.",
+        description="With --parts, whether the collection has a hash tag. By default, its existing keys decide, or "
+        "else the keyspace's placement.",
     ),
 ]
 

@@ -24,7 +24,7 @@ def value_lines(value: bytes) -> list[str]:
     try:
         text = value.decode()
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [readable(value)]
     tokens: list[str] = _TOKEN.findall(text)
     if tokens[0] not in _OPENING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack, cast
+from typing import Any, Self, Unpack, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import raise_batch_error
@@ -22,8 +22,6 @@ from kvbus.client.api.requests import FieldChanges, Puts, Revisions, Text, Value
 from kvbus.client.replies import GetReply, Outcome, PutReply, TxnReply, UpdateReply
 from kvbus.errors import ClientError
 
-R = TypeVar("R")
-
 
 class _Piped(Operation):
     """An operation in a pipeline."""
@@ -31,7 +29,7 @@ class _Piped(Operation):
     __slots__ = ("caller",)
 
 
-class Ticket(Generic[R]):
+class Ticket[R]:
     """A handle for the result of a pipelined operation, which is available after the ``with`` block exits."""
 
     def __init__(self, operation: Operation) -> None:

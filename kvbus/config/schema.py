@@ -369,7 +369,7 @@ def _value(path: list[str], text: str) -> object:
         return text
     try:
         parsed = _parse_toml(f"value = {text}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return parsed["value"] if len(parsed) == 1 else text
 

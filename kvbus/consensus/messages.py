@@ -6,7 +6,7 @@ time that the sender loses its state. See :mod:`.quorum`.
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvbus.core.types import Lsn, NodeIndex
 
@@ -104,13 +104,13 @@ class CommittedEntry(NamedTuple):
     checksum: int
 
 
-Message: TypeAlias = (
+type Message = (
     RequestVote | VoteResponse | AppendEntries | AppendResponse | Heartbeat | HeartbeatResponse | TimeoutNow
     | CommittedEntry
 )  # fmt: skip
 
 
-Outgoing: TypeAlias = tuple[int, NodeIndex, Message, Lsn]
+type Outgoing = tuple[int, NodeIndex, Message, Lsn]
 """A group, a receiver, a message, and the LSN up to which the commit log must be durable before the message is sent."""
 
 

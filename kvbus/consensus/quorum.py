@@ -12,12 +12,11 @@ to contribute, so "all members" already leaves it out, provided that the others 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
-
-_Number = TypeVar("_Number", int, float)
 
 
-def quorum_value(values: Sequence[_Number], learners: Sequence[bool], abstainers: Sequence[int] = ()) -> _Number:
+def quorum_value[Number: (int, float)](
+    values: Sequence[Number], learners: Sequence[bool], abstainers: Sequence[int] = ()
+) -> Number:
     """Return the highest value that a quorum has reached.
 
     ``values`` and ``learners`` have one item per member, but ``learners`` may be empty if all members are voters.

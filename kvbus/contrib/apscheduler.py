@@ -21,7 +21,7 @@ from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLook
 from kvbus.client import Transaction
 from kvbus.client.api.failover import ID_BYTES
 from kvbus.contrib.expiring_values import connect
-from kvbus.contrib.outages import OUTAGES, Result, logger, through_failover
+from kvbus.contrib.outages import OUTAGES, logger, through_failover
 from kvbus.errors import BadRequest, ConfigError, Unsupported
 
 _EARLIEST, _MICROSECOND = datetime.min.replace(tzinfo=UTC), timedelta(microseconds=1)
@@ -135,7 +135,7 @@ class KvbusJobStore(BaseJobStore):  # type: ignore[misc]
         for entry in through_failover(lambda: list(self._client.scan(self._jobs))):
             self._discard(entry.key)
 
-    def _read(self, call: Callable[[], Result]) -> Result:
+    def _read[Result](self, call: Callable[[], Result]) -> Result:
         """Wait for only one deadline, because a scheduler may call the store on the application's event loop."""
         return through_failover(call, self._client.deadline_ms / 1000)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvbus.client import Client, GetReply
 from kvbus.contrib.keyspace_check import KeyspaceCheck
@@ -23,8 +23,6 @@ _HASH_SEPARATOR = b"\xff"
 """UTF-8 never contains this byte, so a shortened key cannot equal an ordinary key."""
 _TAG_BYTES = 16
 _DELETE_ATTEMPTS = 3
-
-Result = TypeVar("Result")
 
 
 class Present(Exception):
@@ -193,7 +191,7 @@ class ExpiringValues:
                 self._client.cas(stored_key, None, rev=reply.rev)
             except Conflict:
                 reply = self._read(stored_key)
-            except (RequestTimeout, Unsupported):
+            except RequestTimeout, Unsupported:
                 # A keyspace refuses the ``cas`` if it has been switched to AP since the read.
                 break
             else:
@@ -295,7 +293,7 @@ def _warn_too_large(error: ClientError) -> None:
     logger.warning("a value was not cached because it is too large: %s", error)
 
 
-def _retry_on_timeout(write: Callable[[], Result]) -> Result:
+def _retry_on_timeout[Result](write: Callable[[], Result]) -> Result:
     """Call ``write``, and retry once after a timeout, which usually means that a node failed during the write."""
     try:
         return write()
@@ -303,7 +301,7 @@ def _retry_on_timeout(write: Callable[[], Result]) -> Result:
         return _retry(write, timeout)
 
 
-def _retry(write: Callable[[], Result], timeout: RequestTimeout) -> Result:
+def _retry[Result](write: Callable[[], Result], timeout: RequestTimeout) -> Result:
     """Repeat a write. If it fails again, raise ``timeout``, because the first attempt may have been applied."""
     try:
         return write()

@@ -12,14 +12,13 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from inspect import iscoroutine, iscoroutinefunction
+from inspect import iscoroutine, iscoroutinefunction, markcoroutinefunction
 from itertools import chain
 from typing import Any, cast
 from urllib.parse import urlsplit
 
 from kvbus import __version__
 from kvbus.client.aio.client import AsyncClient
-from kvbus.client.aio.eager_calls import mark_as_coroutine_function
 from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.api.operation import Operation
 from kvbus.client.machine.hedging import origins_of
@@ -111,7 +110,7 @@ def _traced(method: Callable[..., Any], name: str | None, tracer: Tracer, captur
         return result
 
     if iscoroutinefunction(method):
-        mark_as_coroutine_function(traced)
+        markcoroutinefunction(traced)
     return traced
 
 

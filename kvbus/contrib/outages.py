@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 from time import monotonic, sleep
-from typing import TypeVar
 
 from kvbus.client import Client, Unreachable
 from kvbus.client.failures import ClientOverloaded
@@ -42,12 +41,11 @@ _PAUSE_SECONDS = 0.1
 _NO_RESPONSE = (Unreachable, RequestTimeout, ClientOverloaded)
 _PROBE_KEY = "cache probe"
 
-Result = TypeVar("Result")
 
 logger = logging.getLogger("kvbus.contrib")
 
 
-def through_failover(call: Callable[[], Result], seconds: float = FAILOVER_SECONDS) -> Result:
+def through_failover[Result](call: Callable[[], Result], seconds: float = FAILOVER_SECONDS) -> Result:
     """Repeat an idempotent call while the cluster is unavailable. No attempt starts after ``seconds``.
 
     A write must have an idempotency key, or be harmless if it is applied twice or late.
@@ -72,7 +70,7 @@ class CircuitBreaker:
         self._client = client
         self._is_open: Callable[[], bool] = lambda: False
 
-    def call(self, call: Callable[[], Result], fallback: Result) -> Result:
+    def call[Result](self, call: Callable[[], Result], fallback: Result) -> Result:
         """Return the result of a call, or ``fallback`` if the call is skipped or fails because of an outage."""
         if self._is_open():
             return fallback

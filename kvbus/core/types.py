@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, NewType, TypeAlias
+from typing import NamedTuple, NewType
 
 NodeIndex = NewType("NodeIndex", int)
 """A node's short id, which is its index in the topology's list of members. An id is never reused.
@@ -10,7 +10,7 @@ NodeIndex = NewType("NodeIndex", int)
 The initial members are numbered in the order of their sorted names.
 """
 
-NodeMask: TypeAlias = int
+type NodeMask = int
 """A set of nodes, in which the bit ``1 << node`` stands for the node with that short id."""
 
 Partition = NewType("Partition", int)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from kvbus.client.aio.client import AsyncClient
 from kvbus.client.replies import Fields
@@ -31,7 +31,6 @@ _PAUSE_WAIT_SECONDS, _PAUSE_POLL_SECONDS = 1.0, 0.01
 SETTINGS_ERRORS = (BadRequest, Unsupported, WrongType)
 """The errors that outdated keyspace settings can cause, for example after a keyspace was dropped and added again."""
 
-T = TypeVar("T")
 Connect = Callable[[str | Path | None], AsyncClient]
 """Opens a client with the given credentials file."""
 
@@ -111,7 +110,7 @@ class User:
         except ClientError:
             return await self.describe()
 
-    async def with_current_settings(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def with_current_settings[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step that writes nothing. If it is refused and the description was outdated, run it again."""
         known = await self.describe()
         try:

@@ -46,7 +46,7 @@ import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 from uuid import uuid4
 from zlib import crc32
 
@@ -99,7 +99,6 @@ _Incarnation = Annotated[int, Field(strict=True, ge=0, lt=1 << _INCARNATION_BITS
 _Unsigned = Annotated[int, Field(strict=True, ge=0, lt=1 << 64)]
 _Peer = Annotated[KnownPeer, BeforeValidator(TypeAdapter(tuple[str, _Unsigned, tuple[str, ...]]).validate_python)]
 _Position = Annotated[Position, BeforeValidator(TypeAdapter(tuple[_Unsigned, _Unsigned, _Unsigned]).validate_python)]
-_T = TypeVar("_T")
 
 
 def _stored_name(name: str) -> str:
@@ -378,7 +377,7 @@ class IdentityFile:
             ConfigError: A setting of a keyspace with data has changed.
         """
 
-        def merge(recorded: Mapping[str, _T], values: Mapping[str, _T], default: _T, problem: str) -> dict[str, _T]:
+        def merge[T](recorded: Mapping[str, T], values: Mapping[str, T], default: T, problem: str) -> dict[str, T]:
             for name, value in values.items():
                 if value != (previous := recorded.get(name, default)) and has_keys(name):
                     shown = str(previous).lower() if isinstance(previous, bool) else previous

@@ -64,7 +64,7 @@ class LocalNode:
         try:
             identity = json.loads((Path(self.data_dir) / "node.json").read_bytes())
             return MemberId.from_fields(identity["cluster"], identity["name"], identity["node_id"])
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        except OSError, ValueError, KeyError, TypeError, RecursionError:
             return MemberId(name=self.name)
 
     def is_running(self) -> bool:

@@ -184,7 +184,7 @@ def readiness(http: str) -> Mapping[str, object]:
     try:
         connection.request("GET", "/readyz")
         return cast("Mapping[str, object]", json.loads(connection.getresponse().read()))
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return {}
     finally:
         connection.close()

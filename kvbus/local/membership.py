@@ -50,6 +50,6 @@ def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
 def _document(node: LocalNode) -> Document | None:
     try:
         return document_in((Path(node.data_dir) / "topology.json").read_bytes())
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, RecursionError:
         # Ignore an unreadable file here. The node itself reports what is wrong with it.
         return None

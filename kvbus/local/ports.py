@@ -44,7 +44,7 @@ def ephemeral_overlap(ports: range) -> range | None:
     """Return the system's ephemeral port range if ``ports`` overlaps it, and None otherwise."""
     try:
         first, last = map(int, _OUTGOING.read_text(encoding="ascii").split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return range(first, last + 1) if ports.start <= last and ports.stop > first else None
 

@@ -1,7 +1,6 @@
 """The Disk interface: an engine's access to the file system. It is small, so that a fake can simulate crashes."""
 
-from __future__ import annotations
-
+import builtins
 from typing import Protocol, runtime_checkable
 
 BLANK_NAME = "blank.tmp"
@@ -99,7 +98,7 @@ class ReadFile(Protocol):
 class Folder(Protocol):
     """A read-only view of a data directory. Paths are relative to it and use ``/`` as the separator."""
 
-    def list(self, folder: str = "") -> list[str]:
+    def list(self, folder: str = "") -> builtins.list[str]:
         """List the files in a directory.
 
         Args:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol, TypeAlias, TypedDict, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, TypedDict, runtime_checkable
 
 from kvbus.core.types import Lsn
 from kvbus.ports.disk import Disk
@@ -485,7 +485,7 @@ class RecordTimes(NamedTuple):
     writes: Callable[[Sequence[bytes]], Sequence[float]]
 
 
-Pairs: TypeAlias = list[tuple[bytes, bytes]]
+type Pairs = list[tuple[bytes, bytes]]
 """A list of ``(key, record)`` pairs."""
 
 
@@ -503,7 +503,7 @@ class SearchStep(NamedTuple):
     examined: Sequence[bytes]
 
 
-Search: TypeAlias = Iterator[SearchStep]
+type Search = Iterator[SearchStep]
 """A search in key order. The next write or commit invalidates it."""
 
 

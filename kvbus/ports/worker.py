@@ -3,8 +3,6 @@
 A real node runs the jobs in a separate process. A simulated node runs them in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 

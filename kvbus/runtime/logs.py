@@ -55,7 +55,7 @@ _json = structlog.processors.JSONRenderer()
 def _render(logger: object, method: str, event: structlog.typing.EventDict) -> str | bytes:
     try:
         return _json(logger, method, event)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         # The event contains a key that is not a string, or a circular reference.
         plain = {name: value if isinstance(value, str | int | float) else repr(value) for name, value in event.items()}
         return _json(logger, method, plain)

@@ -14,7 +14,6 @@ from multiprocessing import get_context, resource_tracker
 from pathlib import Path
 
 from kvbus.errors import WorkerDied
-from kvbus.ports.worker import Argument, Result
 from kvbus.runtime.cpu_yield import CpuYield
 from kvbus.runtime.disk.interrupt_affinity import avoid_disk_cpus
 from kvbus.runtime.memory import tune_allocator
@@ -38,7 +37,7 @@ def init_worker_process() -> None:
     gc.set_threshold(_GC_THRESHOLD)
 
 
-def run_off_disk_cpus(folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
+def run_off_disk_cpus[Argument, Result](folder: str, job: Callable[[Argument], Result], argument: Argument) -> Result:
     """Run a job that writes to ``folder``, on CPUs where it does not delay the node's fsyncs."""
     avoid_disk_cpus(folder)
     return job(argument)
@@ -79,7 +78,7 @@ class ProcessWorker:
     def give_way(self) -> CpuYield:
         return CpuYield()
 
-    def submit(
+    def submit[Argument, Result](
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         try:
@@ -107,7 +106,7 @@ class ProcessWorker:
                 process.kill()
             self._pool = None
 
-    def _on_job_done(
+    def _on_job_done[Result](
         self, pool: ProcessPoolExecutor, done: Callable[[Result | Exception], object], future: Future[Result]
     ) -> None:
         """Pass a job's outcome from the pool's thread to the event loop."""
@@ -129,6 +128,6 @@ class ProcessWorker:
         if self._pool is pool:
             self._pool = None
 
-    def _finish(self, done: Callable[[Result | Exception], object], outcome: Result | Exception) -> None:
+    def _finish[Result](self, done: Callable[[Result | Exception], object], outcome: Result | Exception) -> None:
         if not self._closed:
             done(outcome)

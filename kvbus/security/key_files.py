@@ -122,7 +122,7 @@ def inline_client_key(text: str) -> ClientKey:
     lines = _SEPARATOR.sub(lambda match: match[0] if match[1] is None else "\n", text.lstrip("\ufeff"))
     try:
         return _client_key(_INLINE, tomllib.loads(lines))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"{_INLINE} is not valid TOML; give it the file's contents, including all quotes") from None
 
 

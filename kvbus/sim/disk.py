@@ -1,7 +1,6 @@
 """An in-memory disk that tracks fsyncs and simulates full disks, I/O errors and crashes."""
 
-from __future__ import annotations
-
+import builtins
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from errno import EIO, ENOSPC
@@ -57,7 +56,7 @@ class MemoryDisk:
         """Return ``stamped`` unchanged. Unlike a real disk, this one gets a new stamp only when a test sets it."""
         return self.stamped
 
-    def list(self, folder: str = "") -> list[str]:
+    def list(self, folder: str = "") -> builtins.list[str]:
         """Return the sorted names of the files in ``folder``."""
         prefix = f"{folder}/" if folder else ""
         return sorted(

@@ -9,19 +9,18 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvbus.core.tick import Effects, Tick
 from kvbus.sim.process import Process
 
 LINE_SECONDS, MESSAGE_SECONDS = 0.3e-6, 10e-6
-_Result = TypeVar("_Result")
 
 
 class LineCounter(Protocol):
     """Calls a function, and returns its result and the number of lines that it has run outside the simulator."""
 
-    def __call__(self, function: Callable[[], _Result]) -> tuple[_Result, int]: ...
+    def __call__[Result](self, function: Callable[[], Result]) -> tuple[Result, int]: ...
 
 
 class MeteredProcess(Process):
@@ -39,7 +38,7 @@ class MeteredProcess(Process):
         self.sent_bytes = Counter[bytes]()
         self._lines = 0
 
-    def _count_lines(self, function: Callable[[], _Result]) -> _Result:
+    def _count_lines[Result](self, function: Callable[[], Result]) -> Result:
         result, lines = (function(), 0) if self.line_counter is None else self.line_counter(function)
         self._lines += lines
         return result

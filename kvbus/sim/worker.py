@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 
 from kvbus.errors import WorkerDied
-from kvbus.ports.worker import Argument, Result, keep_on
+from kvbus.ports.worker import keep_on
 from kvbus.sim.timeline import Timeline
 
 _JOB_SECONDS = (0.01, 0.5)
@@ -44,7 +44,7 @@ class InlineWorker:
         """A callable that does nothing. A real job calls it to yield the CPU, which a simulated job need not do."""
         return keep_on
 
-    def submit(
+    def submit[Argument, Result](
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         """Queue ``job(argument)`` behind the earlier jobs, and pass its result or exception to ``done``."""
@@ -73,7 +73,7 @@ class InlineWorker:
         """Shut the worker down. Queued jobs no longer run."""
         self._closed = True
 
-    def _run(
+    def _run[Argument, Result](
         self,
         run_token: object,
         job: Callable[[Argument], Result],

@@ -6,13 +6,10 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from errno import EDQUOT, ENOSPC
 from random import Random
-from typing import TypeVar
 
 from kvbus.ports.disk import Disk
 
 _STEP_BYTES = 64 << 10
-
-_Result = TypeVar("_Result")
 
 
 class ReservedFile:
@@ -50,7 +47,7 @@ class ReservedFile:
             self._disk.remove(self._name)
         return exists
 
-    def write(self, write: Callable[[], _Result]) -> _Result:
+    def write[Result](self, write: Callable[[], Result]) -> Result:
         """Return the result of ``write``. If the disk is full, release the reserved space and call it again.
 
         Raises:

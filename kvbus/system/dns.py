@@ -32,7 +32,7 @@ def is_same_endpoint(one: str, other: str) -> bool:
     (host, port), (other_host, other_port) = split_address(one), split_address(other)
     try:
         return port == other_port and not set(resolve(host)).isdisjoint(resolve(other_host))
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -67,6 +67,6 @@ def is_encoding(name: str) -> bool:
     """Return whether ``name`` is a text encoding that Python knows."""
     try:
         b"a".decode(name, "replace")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return False
     return True

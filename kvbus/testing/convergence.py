@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
 
 from kvbus.testing.history import History, Operation
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.wording import counted, listed, quoted
 
-Digest: TypeAlias = int | bytes | str
-FinalReads: TypeAlias = dict[str, list[Operation]]
+type Digest = int | bytes | str
+type FinalReads = dict[str, list[Operation]]
 """The final reads of one key, by node."""
 
 _CHECKER = "convergence"

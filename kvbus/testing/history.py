@@ -17,16 +17,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import isfinite
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 from kvbus.errors import HistoryError
 from kvbus.testing.wording import listed, quoted, seconds
 
-Kind: TypeAlias = Literal["put", "get", "delete", "cas", "add", "remove", "read"]
-Outcome: TypeAlias = Literal["ok", "failed", "unknown"]
+type Kind = Literal["put", "get", "delete", "cas", "add", "remove", "read"]
+type Outcome = Literal["ok", "failed", "unknown"]
 
-KINDS: tuple[Kind, ...] = get_args(Kind)
-OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
+KINDS: tuple[Kind, ...] = get_args(Kind.__value__)
+OUTCOMES: tuple[Outcome, ...] = get_args(Outcome.__value__)
 REGISTER_KINDS: tuple[Kind, ...] = ("put", "get", "delete", "cas")
 SET_KINDS: tuple[Kind, ...] = ("add", "remove", "read")
 

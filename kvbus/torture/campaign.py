@@ -165,7 +165,7 @@ class Journal:
     def _load_line(self, number: int, line: str) -> None:
         try:
             document: object = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         if number == 1:
             if document != self._header:

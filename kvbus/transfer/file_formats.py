@@ -148,7 +148,7 @@ def _is_single_document(first_lines: Sequence[str]) -> bool:
         return True
     try:
         decoder.decode(first_lines[0])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return first_lines[1][0] != "{"
     return False
 

@@ -182,7 +182,7 @@ def is_json(value: bytes) -> bool:
     """Return whether a value is a JSON text."""
     try:
         decoder.decode(value.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

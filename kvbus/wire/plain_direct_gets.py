@@ -78,7 +78,7 @@ def _route(keyspace: bytes, epoch_and_nodes: bytes) -> Route | None:
     try:
         fields: dict[str, Any] = decode_map(b"\xa3\x62ks%b%b" % (keyspace, epoch_and_nodes))
         return fields["ks"], fields["epoch"], *read_quorum(fields["nodes"])
-    except (CborError, BadRequest):
+    except CborError, BadRequest:
         return None
 
 

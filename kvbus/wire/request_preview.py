@@ -51,7 +51,7 @@ def preview(body: bytes, keyspaces: Container[str]) -> Preview:
     try:
         fields = decode_large_map(body, is_needed_again=True) if len(body) > LARGE_BYTES else decode_map(body)
         return _preview_of(fields, keyspaces)
-    except (CborError, ClientError):
+    except CborError, ClientError:
         return "", False, 1, MAX_DEADLINE_MS, None
 
 
@@ -72,7 +72,7 @@ def _preview_of(fields: dict[str, object], keyspaces: Container[str]) -> Preview
 def keys_in(body: bytes) -> list[bytes]:
     try:
         fields = decode_large_map(body) if len(body) > LARGE_BYTES else decode_map(body)
-    except (CborError, TooLarge):
+    except CborError, TooLarge:
         return []
     items = [fields.get("key")]
     for name in ("keys", "expect", "put", "delete", "get"):

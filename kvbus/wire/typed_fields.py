@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import Edit
 from kvbus.errors import BadRequest, TooLarge
 from kvbus.wire.cbor import DeferredArray
 
-WireValue: TypeAlias = bytes | dict[str, object]
+type WireValue = bytes | dict[str, object]
 """A plain value or a collection."""
 
 _PARTS = {"value", "members", "fields"}

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from kvbus.core.types import Lsn
 from kvbus.store.disk_reserve import DiskReserve
 from kvbus_storage.engine_state import EngineState
 from kvbus_storage.raft_log import SegmentRaftLog
 
-Log = TypeVar("Log", bound=EngineState)
 
-
-class LoggedEngine(Generic[Log]):
+class LoggedEngine[Log: EngineState]:
     """An engine that writes through ``_log``."""
 
     __slots__ = ("_log", "_raft_log")

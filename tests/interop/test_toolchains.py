@@ -1,7 +1,5 @@
 """Toolchain setup: skip messages name the missing tools, and npm packages are installed only once."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from shutil import copyfile
@@ -31,7 +29,7 @@ def test_a_missing_program_is_named_with_its_package(tmp_path: Path, monkeypatch
 
 def test_outdated_nodejs_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _only(tmp_path, monkeypatch, node=_FAKE_NODE.format(version="v12.22.12"))
-    with pytest.raises(pytest.skip.Exception, match=r"node is v12\.22\.12: install 18 or newer"):
+    with pytest.raises(pytest.skip.Exception, match=r"node is v12\.22\.12: install 26 or newer"):
         node_command(tmp_path)
 
 
@@ -48,7 +46,7 @@ def test_packages_are_installed_once_and_again_when_the_lock_changes(
     copyfile(NODE_FOLDER / "package-lock.json", lock)
     (tmp_path / "node_modules").mkdir()
     npm = f'#!/bin/sh\necho "$@" >> {tmp_path / "installed.txt"}\n'
-    _only(tmp_path, monkeypatch, node=_FAKE_NODE.format(version="v18.20.4"), npm=npm)
+    _only(tmp_path, monkeypatch, node=_FAKE_NODE.format(version="v26.0.0"), npm=npm)
     assert node_command(tmp_path) == node_command(tmp_path) == ["node", str(tmp_path / "driver.mjs")]
     lock.write_text("{}", encoding="utf-8")
     node_command(tmp_path)
@@ -58,7 +56,7 @@ def test_packages_are_installed_once_and_again_when_the_lock_changes(
 
 def test_failed_package_installation_skips_the_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copyfile(NODE_FOLDER / "package-lock.json", tmp_path / "package-lock.json")
-    node = _FAKE_NODE.format(version="v18.20.4")
+    node = _FAKE_NODE.format(version="v26.0.0")
     _only(tmp_path, monkeypatch, node=node, npm="#!/bin/sh\necho no network >&2\nexit 1\n")
     with pytest.raises(pytest.skip.Exception, match=r"npm ci .*failed; fix that first:\nno network"):
         node_command(tmp_path)

@@ -1,7 +1,5 @@
 """Build the Node.js, C and Java clients, or skip the tests if a toolchain is missing."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Sequence
@@ -20,7 +18,7 @@ _JARS = [
     Path(f"/usr/share/java/{name}.jar")
     for name in ("jzmq", "jackson-core", "jackson-annotations", "jackson-databind", "jackson-dataformat-cbor")
 ]
-_OLDEST_NODE = 18
+_OLDEST_NODE = 26
 # This is below the test timeout, so that a hanging installation causes a skip instead of a failure.
 _INSTALL_TIMEOUT_SECONDS = 90
 _WARNINGS = ("-std=c11", "-Wall", "-Wextra", "-Werror")

@@ -2,18 +2,15 @@
 
 from collections.abc import Callable
 from time import monotonic, sleep
-from typing import TypeVar
-
-_Result = TypeVar("_Result")
 
 
-def wait_for(
-    condition: Callable[[], _Result],
+def wait_for[Result](
+    condition: Callable[[], Result],
     details: str | Callable[[], object] = "",
     *,
     seconds: float = 60,
     pause_seconds: float = 0.002,
-) -> _Result:
+) -> Result:
     """Call ``condition`` until its result is true, and return that result.
 
     Raises:
@@ -24,7 +21,7 @@ def wait_for(
     return result
 
 
-def poll(condition: Callable[[], _Result], *, seconds: float, pause_seconds: float) -> _Result:
+def poll[Result](condition: Callable[[], Result], *, seconds: float, pause_seconds: float) -> Result:
     """Wait like :func:`wait_for`, but return the last, false result after ``seconds`` instead of failing."""
     deadline = monotonic() + seconds
     while not (result := condition()) and monotonic() < deadline:

@@ -33,7 +33,7 @@ def free_base_port(nodes: int) -> int:
                     mark = marks.enter_context(socket.socket())
                     mark.bind((HOST, base + PORTS_PER_NODE * (number + 1) - 1))
                 check_ports([planned_node(Path(), number, base) for number in range(nodes)])
-            except (OSError, ConfigError):
+            except OSError, ConfigError:
                 continue
             _marks.push(marks.pop_all())
         return base

@@ -36,7 +36,7 @@ def handed_to_those_there() -> None:
     """Hinted handoff removes records as soon as the reachable owners have them, even if no owner is reachable."""
     original = HintedHandoff._hand_off_partition
 
-    def hand_over(self: HintedHandoff, head: bytes) -> Generator[PeerRequest | None, bytes, None]:
+    def hand_over(self: HintedHandoff, head: bytes) -> Generator[PeerRequest | None, bytes]:
         owners = self._owners[head]
         self._owners[head] = tuple(owner for owner in owners if self._links.reachable() >> owner & 1)
         try:

@@ -35,7 +35,7 @@ def local_version_is_bypassed() -> None:
 def unsynced_records_are_compared() -> None:
     """Anti-entropy draws conclusions from records that are not durable."""
 
-    def until_durable(replica: Replica, rollbacks: int) -> Generator[None, bytes, None]:
+    def until_durable(replica: Replica, rollbacks: int) -> Generator[None, bytes]:
         yield from ()
 
     replace_function(durability.until_durable, until_durable)

@@ -90,7 +90,7 @@ def _assigned_by(constructor):
 def _syntax_tree(function):
     try:
         return ast.parse(dedent(inspect.getsource(function)))
-    except (OSError, TypeError):  # The function is generated or absent.
+    except OSError, TypeError:  # The function is generated or absent.
         return ast.parse("")
 
 
@@ -137,7 +137,7 @@ def _split(line):
 def _breaks_of(path, entries):
     try:
         value = resolve_name(path)
-    except (AttributeError, ImportError):
+    except AttributeError, ImportError:
         yield f"{path} is missing"
         return
     current = dict(map(_split, describe(path)))

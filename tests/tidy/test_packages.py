@@ -1,7 +1,5 @@
 """``make demo`` installs the runtime dependencies and no development tools."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 
@@ -29,5 +27,5 @@ def test_kubernetes_and_docs_packages_are_locked_but_installed_separately() -> N
 
 def test_package_with_a_version_for_each_python_keeps_both_entries() -> None:
     script = runpy.run_path(str(CHECKOUT / ".ci" / "packages.py"))
-    entries = "a==1 ; python_full_version < '3.12'\n    # via b\na==2 ; python_full_version >= '3.12'\n    # via b\n"
+    entries = "a==1 ; python_full_version < '3.15'\n    # via b\na==2 ; python_full_version >= '3.15'\n    # via b\n"
     assert script["locked"](entries) == {"a": entries}

@@ -32,7 +32,8 @@ def needed_selections(source):
     body, needed = source.tree.body, set()
     shared = [each.value for each in body if isinstance(each, ast.Assign) and dotted(each.targets[0]) == "pytestmark"]
     for test in body:
-        if getattr(test, "name", "").startswith(("test_", "Test")):
+        is_definition = isinstance(test, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        if is_definition and test.name.startswith(("test_", "Test")):
             marks = [markers_in(each) for each in (*shared, *test.decorator_list)]
             needed.update(*marks)
             if all(None in each for each in marks):

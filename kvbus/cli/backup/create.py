@@ -29,17 +29,20 @@ from kvbus.errors import ClientError, ConfigError
 def backup(
     location: LocationArgument,
     keep: Annotated[
-        int | None, typer.Option(min=1, metavar="N", help="Afterwards, keep only this cluster's newest N backups.")
+        int | None,
+        typer.Option(ge=1, metavar="N", description="Afterwards, keep only this cluster's newest N backups."),
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Back up only this keyspace. Can be repeated."),
+        typer.Option(
+            "--ks", "--keyspace", metavar="KEYSPACE", description="Back up only this keyspace. Can be repeated."
+        ),
     ] = None,
     each_group: Annotated[
         bool,
         typer.Option(
             "--each-group",
-            help="Capture each Raft group separately, which avoids the brief pause of CP writes. "
+            description="Capture each Raft group separately, which avoids the brief pause of CP writes. "
             "CP keys may then be captured at different times.",
         ),
     ] = False,
@@ -48,11 +51,13 @@ def backup(
         typer.Option(
             "--cl",
             metavar="one",
-            help="Save what the reachable nodes hold, even without a quorum. The backup may lack acknowledged writes.",
+            description="Save what the reachable nodes hold, even without a quorum. The backup may lack acknowledged "
+            "writes.",
         ),
     ] = None,
     node: Annotated[
-        str | None, typer.Option("--node", metavar="NAME", help="With --cl one, save only what this member holds.")
+        str | None,
+        typer.Option("--node", metavar="NAME", description="With --cl one, save only what this member holds."),
     ] = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,

@@ -24,13 +24,13 @@ from kvbus.cli.output import (
 )
 
 LocationArgument = Annotated[
-    str, typer.Argument(metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX.", show_default=False)
+    str, typer.Argument(metavar="LOCATION", description="A directory, or s3://BUCKET/PREFIX.", show_default=False)
 ]
 
 
 def backups(
     location: LocationArgument,
-    verify: Annotated[bool, typer.Option("--verify", help="Read every object and check its checksum.")] = False,
+    verify: Annotated[bool, typer.Option("--verify", description="Read every object and check its checksum.")] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """List the backups in a directory or bucket, oldest first.

@@ -60,43 +60,52 @@ def restore(
         str | None,
         typer.Option(
             metavar="TIME",
-            help="A backup's name, or a UTC time such as 2026-12-25T02:00 to use the newest backup up to then.",
+            description="A backup's name, or a UTC time such as 2026-12-25T02:00 to use the newest backup up to then.",
             show_default="the newest",
         ),
     ] = None,
     ks: Annotated[
         list[str] | None,
-        typer.Option("--ks", "--keyspace", metavar="KEYSPACE", help="Restore only this keyspace. Can be repeated."),
+        typer.Option(
+            "--ks", "--keyspace", metavar="KEYSPACE", description="Restore only this keyspace. Can be repeated."
+        ),
     ] = None,
     into: Annotated[
-        str | None, typer.Option(metavar="KEYSPACE", help="Restore the keyspace that --ks selects under this new name.")
+        str | None,
+        typer.Option(metavar="KEYSPACE", description="Restore the keyspace that --ks selects under this new name."),
     ] = None,
-    prefix: Annotated[str, typer.Option(help="Restore only keys with this prefix.", show_default=False)] = "",
+    prefix: Annotated[str, typer.Option(description="Restore only keys with this prefix.", show_default=False)] = "",
     if_absent: Annotated[
-        bool, typer.Option("--if-absent", help="Restore only keys that are missing from the cluster.")
+        bool, typer.Option("--if-absent", description="Restore only keys that are missing from the cluster.")
     ] = False,
     overwrite: Annotated[
-        bool, typer.Option("--overwrite", help="Replace existing keys. Keys that are not in the backup are kept.")
+        bool,
+        typer.Option("--overwrite", description="Replace existing keys. Keys that are not in the backup are kept."),
     ] = False,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
     exact: Annotated[
-        bool, typer.Option("--exact", help="Replace existing keys, and delete the selected keys that the backup lacks.")
+        bool,
+        typer.Option(
+            "--exact", description="Replace existing keys, and delete the selected keys that the backup lacks."
+        ),
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Confirm --exact, as is necessary without a terminal.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", description="Confirm --exact, as is necessary without a terminal.")
+    ] = False,
     parts: Annotated[
         str | None,
         typer.Option(
             metavar="JSON",
-            help="Restore only the keys of a collection that begin with these parts, such as '[42]'. --prefix is then "
-            "the collection's prefix.",
+            description="Restore only the keys of a collection that begin with these parts, such as '[42]'. --prefix "
+            "is then the collection's prefix.",
         ),
     ] = None,
     hash_tag: Annotated[
         bool | None,
         typer.Option(
             "--hash-tag/--no-hash-tag",
-            help="With --parts, whether the collection has a hash tag. By default, its keys decide.",
+            description="With --parts, whether the collection has a hash tag. By default, its keys decide.",
         ),
     ] = None,
 ) -> None:

@@ -24,9 +24,9 @@ _IRREVERSIBLE = "if the original volumes still exist, mount them instead; accept
 
 
 def accept_loss(
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", description="Do not ask for confirmation.")] = False,
     timeout: Annotated[
-        float, typer.Option("--timeout", min=0.0, help="Seconds to wait until the lost CP keys are served again.")
+        float, typer.Option("--timeout", ge=0.0, description="Seconds to wait until the lost CP keys are served again.")
     ] = 60.0,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,

@@ -23,7 +23,7 @@ def adopt(
         str,
         typer.Option(
             metavar="WORD",
-            help="Any word, which must be the same on all nodes and new for each restore. It is not a secret.",
+            description="Any word, which must be the same on all nodes and new for each restore. It is not a secret.",
             show_default=False,
         ),
     ],

@@ -27,11 +27,11 @@ _POLICY_PANEL, _PROVIDER_PANEL = "Scaling policy", "Provider"
 
 
 def _policy_option(name: str, text: str) -> object:
-    return typer.Option(name, help=text, show_default=False, rich_help_panel=_POLICY_PANEL)
+    return typer.Option(name, description=text, show_default=False, rich_help_panel=_POLICY_PANEL)
 
 
 def _provider_option(name: str, text: str) -> object:
-    return typer.Option(name, help=text, show_default=False, rich_help_panel=_PROVIDER_PANEL)
+    return typer.Option(name, description=text, show_default=False, rich_help_panel=_PROVIDER_PANEL)
 
 
 def autoscale(
@@ -76,12 +76,12 @@ def autoscale(
         str | None, _provider_option("--namespace", "Kubernetes namespace. \\[default: default]")
     ] = None,
     http: Annotated[
-        str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve metrics at this address.")
+        str | None, typer.Option("--http", metavar="HOST:PORT", description="Serve metrics at this address.")
     ] = None,
     config: Annotated[
-        Path | None, typer.Option("--config", help="TOML file with settings named like these options.")
+        Path | None, typer.Option("--config", description="TOML file with settings named like these options.")
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print decisions without acting on them.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", description="Print decisions without acting on them.")] = False,
 ) -> None:
     """Add nodes when load is high and remove nodes when it is low.
 

@@ -21,27 +21,29 @@ _ROLE = "write"
 _DEFAULT_FOLDER = Path("keys")
 ClientArgument = Annotated[
     str | None,
-    typer.Argument(metavar="[CLIENT]", help="Client to create a key for. Omit it to create the cluster's keys."),
+    typer.Argument(metavar="[CLIENT]", description="Client to create a key for. Omit it to create the cluster's keys."),
 ]
 KeysOption = Annotated[
     Path,
     typer.Option(
-        "--keys", metavar="DIR", help="Directory that holds the cluster's credentials. KVBUS_DIR's are the fallback."
+        "--keys",
+        metavar="DIR",
+        description="Directory that holds the cluster's credentials. KVBUS_DIR's are the fallback.",
     ),
 ]
 RoleOption = Annotated[
-    str | None, typer.Option("--role", help=f"The client's role: {', '.join(ROLES)}.", show_default=_ROLE)
+    str | None, typer.Option("--role", description=f"The client's role: {', '.join(ROLES)}.", show_default=_ROLE)
 ]
 SpacesOption = Annotated[
     list[str] | None,
     typer.Option(
-        "--ks", "--keyspace", metavar="KEYSPACE", help="Restrict the client to this keyspace. Can be repeated."
+        "--ks", "--keyspace", metavar="KEYSPACE", description="Restrict the client to this keyspace. Can be repeated."
     ),
 ]
 ReplaceOption = Annotated[
-    bool, typer.Option("--replace", help="Rotate the key. The old key stays valid until you use --drop-old.")
+    bool, typer.Option("--replace", description="Rotate the key. The old key stays valid until you use --drop-old.")
 ]
-DropOption = Annotated[bool, typer.Option("--drop-old", help="Revoke all keys except the newest.")]
+DropOption = Annotated[bool, typer.Option("--drop-old", description="Revoke all keys except the newest.")]
 
 
 def keygen(

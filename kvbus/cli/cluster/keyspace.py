@@ -23,27 +23,29 @@ from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.keyspace_settings import SETTINGS, non_default_settings
 from kvbus.errors import BadRequest, ConfigError, NoQuorum
 
-app = typer.Typer(help="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
+app = typer.Typer(description="List, add, change or drop the keyspaces of a running cluster.", no_args_is_help=True)
 _FAILED_MEMBER_MS = 1000
 """How long a listing waits for a member that the first node has lost. The command itself may still reach it."""
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The keyspace's name.", show_default=False)]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", description="The keyspace's name.", show_default=False)]
 _LEVELS = "a number, or a level such as local_quorum."
-ReadOption = Annotated[str | None, typer.Option("--r", help=f"Read quorum: {_LEVELS}")]
-WriteOption = Annotated[str | None, typer.Option("--w", help=f"Write quorum: {_LEVELS}")]
+ReadOption = Annotated[str | None, typer.Option("--r", description=f"Read quorum: {_LEVELS}")]
+WriteOption = Annotated[str | None, typer.Option("--w", description=f"Write quorum: {_LEVELS}")]
 AvailabilityOption = Annotated[
-    str | None, typer.Option(help="Behaviour when R or W cannot be met: always (reply as degraded) or quorum (reject).")
+    str | None,
+    typer.Option(description="Behaviour when R or W cannot be met: always (reply as degraded) or quorum (reject)."),
 ]
 ConflictsOption = Annotated[
-    str | None, typer.Option(help="Handling of concurrent writes: siblings (keep all) or newest (last write wins).")
+    str | None,
+    typer.Option(description="Handling of concurrent writes: siblings (keep all) or newest (last write wins)."),
 ]
 ValueBytesOption = Annotated[
     int | None,
     typer.Option(
         metavar="BYTES",
-        min=0,
-        max=MAX_VALUE_BYTES,
-        help="Maximum size of a value, a set or a map. With 0, the default, the nodes' own limits apply.",
+        ge=0,
+        le=MAX_VALUE_BYTES,
+        description="Maximum size of a value, a set or a map. With 0, the default, the nodes' own limits apply.",
     ),
 ]
 
@@ -62,17 +64,17 @@ QuotaOption = Annotated[
     typer.Option(
         metavar="SIZE",
         parser=_quota_bytes,
-        help="Size on any one node, such as 10GB, above which the keyspace refuses new data. With 0, the default, it "
-        "has no quota.",
+        description="Size on any one node, such as 10GB, above which the keyspace refuses new data. With 0, the "
+        "default, it has no quota.",
     ),
 ]
 HistoryOption = Annotated[
     int | None,
     typer.Option(
         metavar="MS",
-        min=0,
-        help="Time for which a CP keyspace keeps its changes for kvbus changes, at least 60000. With 0, the default, "
-        "it keeps none.",
+        ge=0,
+        description="Time for which a CP keyspace keeps its changes for kvbus changes, at least 60000. With 0, the "
+        "default, it keeps none.",
     ),
 ]
 
@@ -116,20 +118,20 @@ def add(
     mode: Annotated[
         str,
         typer.Option(
-            help="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in installed on all members."
+            description="ap (eventually consistent), cp (Raft, needs a majority) or a plug-in installed on all members."
         ),
     ] = "ap",
     placement: Annotated[
         str,
         typer.Option(
-            help='How keys are assigned to partitions: "keys" (by the whole key), "tags" (by the {tag} in the key) '
-            'or "one" (all in one partition). Scans are sorted only within a partition. Cannot be changed later.'
+            description='How keys are assigned to partitions: "keys" (by the whole key), "tags" (by the {tag} in the '
+            'key) or "one" (all in one partition). Scans are sorted only within a partition. Cannot be changed later.'
         ),
     ] = "keys",
     typed: Annotated[
         bool,
         typer.Option(
-            "--typed", help="Allow counters, sets and maps, which merge automatically. Cannot be changed later."
+            "--typed", description="Allow counters, sets and maps, which merge automatically. Cannot be changed later."
         ),
     ] = False,
     value_bytes: ValueBytesOption = None,
@@ -171,18 +173,18 @@ def change(
     name: NameArgument,
     mode: Annotated[
         str | None,
-        typer.Option(help="Switch to ap or cp. The data is copied while the keyspace serves requests."),
+        typer.Option(description="Switch to ap or cp. The data is copied while the keyspace serves requests."),
     ] = None,
     siblings: Annotated[
         Siblings | None,
         typer.Option(
-            help="With --mode cp: stop (the default) at keys with siblings, or keep the newest value of each."
+            description="With --mode cp: stop (the default) at keys with siblings, or keep the newest value of each."
         ),
     ] = None,
     preview: Annotated[
-        bool, typer.Option("--preview", help="With --mode: check and describe, but do not switch.")
+        bool, typer.Option("--preview", description="With --mode: check and describe, but do not switch.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="With --mode: do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", description="With --mode: do not ask for confirmation.")] = False,
     value_bytes: ValueBytesOption = None,
     quota: QuotaOption = None,
     history_ms: HistoryOption = None,
@@ -239,11 +241,12 @@ def change(
 
 @app.command("apply")
 def apply_file(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="A configuration file.", show_default=False)],
-    preview: Annotated[bool, typer.Option("--preview", help="Show the plan, but change nothing.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    file: Annotated[Path, typer.Argument(metavar="FILE", description="A configuration file.", show_default=False)],
+    preview: Annotated[bool, typer.Option("--preview", description="Show the plan, but change nothing.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", description="Do not ask for confirmation.")] = False,
     siblings: Annotated[
-        Siblings, typer.Option(help="In a switch to cp: stop at keys with siblings, or keep the newest value of each.")
+        Siblings,
+        typer.Option(description="In a switch to cp: stop at keys with siblings, or keep the newest value of each."),
     ] = Siblings.STOP,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
@@ -282,7 +285,7 @@ def apply_file(
 @app.command()
 def drop(
     name: NameArgument,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", description="Do not ask for confirmation.")] = False,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
 ) -> None:

@@ -38,14 +38,16 @@ from kvbus.system.shell_quoting import own_command, shell_word
 if TYPE_CHECKING:
     from kvbus.config.schema import KeyspaceSection
 
-app = typer.Typer(help="Run a cluster of nodes on this machine.", no_args_is_help=True)
+app = typer.Typer(description="Run a cluster of nodes on this machine.", no_args_is_help=True)
 
 DEFAULT_NODES = 3
 
 FolderOption = Annotated[
-    Path, typer.Option("--dir", envvar="KVBUS_DIR", help="The cluster's directory.", show_default=False)
+    Path, typer.Option("--dir", envvar="KVBUS_DIR", description="The cluster's directory.", show_default=False)
 ]
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A node's name, such as n2.", show_default=False)]
+NameArgument = Annotated[
+    str, typer.Argument(metavar="NAME", description="A node's name, such as n2.", show_default=False)
+]
 
 
 @app.command()
@@ -53,32 +55,35 @@ def up(
     folder: FolderOption,
     nodes: Annotated[
         int | None,
-        typer.Option(min=1, max=99, help=f"Number of nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
+        typer.Option(ge=1, le=99, description=f"Number of nodes. \\[default: {DEFAULT_NODES}]", show_default=False),
     ] = None,
     mode: Annotated[
-        str | None, typer.Option(help="The default keyspace's mode: ap, cp or an installed plug-in. \\[default: ap]")
+        str | None,
+        typer.Option(description="The default keyspace's mode: ap, cp or an installed plug-in. \\[default: ap]"),
     ] = None,
     base_port: Annotated[
         int | None,
         typer.Option(
-            min=1024,
-            max=65_532,
-            help=f"Lowest port to use. Each node reserves ten ports. \\[default: {DEFAULT_BASE_PORT}]",
+            ge=1024,
+            le=65_532,
+            description=f"Lowest port to use. Each node reserves ten ports. \\[default: {DEFAULT_BASE_PORT}]",
             show_default=False,
         ),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(help="TOML file with settings to merge into every node's configuration.")
+        Path | None, typer.Option(description="TOML file with settings to merge into every node's configuration.")
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Encrypt all traffic and require client credentials.")
+        bool, typer.Option("--secure", description="Encrypt all traffic and require client credentials.")
     ] = False,
     dcs: Annotated[
         str | None,
-        typer.Option(help="Nodes per data centre, instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"),
+        typer.Option(
+            description="Nodes per data centre, instead of --nodes: east=3,west=3 or east=2,west=2,north=witness"
+        ),
     ] = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help="Apply --mode and --config to existing keyspaces without confirmation.")
+        bool, typer.Option("--yes", description="Apply --mode and --config to existing keyspaces without confirmation.")
     ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:

@@ -14,7 +14,9 @@ import typer
 from kvbus.cli.options import OutputOption
 from kvbus.cli.output import Output, print_json, print_stderr, report_errors, say
 
-ConfigOption = Annotated[Path, typer.Option("--config", help="The node's TOML configuration file.", show_default=False)]
+ConfigOption = Annotated[
+    Path, typer.Option("--config", description="The node's TOML configuration file.", show_default=False)
+]
 
 
 def node(config: ConfigOption) -> None:

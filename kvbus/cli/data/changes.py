@@ -24,11 +24,13 @@ def _cursor(text: str) -> bytes:
 
 def changes(
     prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", help="Follow only keys with this prefix. Defaults to all keys.")
+        str, typer.Argument(metavar="[PREFIX]", description="Follow only keys with this prefix. Defaults to all keys.")
     ] = "",
     after: Annotated[
         bytes | None,
-        typer.Option(metavar="CURSOR", parser=_cursor, help="Resume after the line with this cursor. Defaults to now."),
+        typer.Option(
+            metavar="CURSOR", parser=_cursor, description="Resume after the line with this cursor. Defaults to now."
+        ),
     ] = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,

@@ -59,7 +59,9 @@ from kvbus.system.shell_quoting import shell_word
 
 _PUT_WITH_CONTEXT = "use kvbus put --ctx with the context from kvbus get --debug"
 
-ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")]
+ValueArgument = Annotated[
+    str, typer.Argument(metavar="VALUE", description="The value, or - to read it from standard input.")
+]
 
 
 def put(
@@ -104,10 +106,12 @@ def delete(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
     debug: DebugOption = False,
-    prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that begin with KEY (not atomic).")] = False,
+    prefix: Annotated[
+        bool, typer.Option("--prefix", description="Delete all keys that begin with KEY (not atomic).")
+    ] = False,
     output: OutputOption = Output.TABLE,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="With --prefix, list the keys and delete nothing.")
+        bool, typer.Option("--dry-run", description="With --prefix, list the keys and delete nothing.")
     ] = False,
     parts: PartsOption = None,
     hash_tag: HashTagOption = None,
@@ -169,11 +173,11 @@ def get(
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     receipt: ReceiptOption = False,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Show which nodes were queried and which responded.")
+        bool, typer.Option("--explain", description="Show which nodes were queried and which responded.")
     ] = False,
     stale: StaleOption = False,
     debug: DebugOption = False,
-    raw: Annotated[bool, typer.Option("--raw", help="Print only the value, exactly as stored.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", description="Print only the value, exactly as stored.")] = False,
     output: ValueOutputOption = None,
     parts: PartsOption = None,
     hash_tag: HashTagOption = None,
@@ -222,7 +226,9 @@ def get(
 def cas(
     key: KeyArgument,
     value: ValueArgument,
-    rev: Annotated[int, typer.Option("--rev", min=0, help="Expected revision. 0 means that the key must not exist.")],
+    rev: Annotated[
+        int, typer.Option("--rev", ge=0, description="Expected revision. 0 means that the key must not exist.")
+    ],
     ttl_ms: TtlOption = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
@@ -249,9 +255,9 @@ def cas(
 
 def incr(
     key: KeyArgument,
-    by: Annotated[int, typer.Option("--by", help="Amount to add. May be negative.")] = 1,
+    by: Annotated[int, typer.Option("--by", description="Amount to add. May be negative.")] = 1,
     once: Annotated[
-        str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
+        str | None, typer.Option("--id", description="Idempotency key: a retry with the same id is applied only once.")
     ] = None,
     ttl_ms: TtlOption = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
@@ -281,13 +287,14 @@ def incr(
 
 def touch(
     key: KeyArgument,
-    ttl_ms: Annotated[int, typer.Argument(metavar="MS", min=1, help="The new TTL in milliseconds.")],
+    ttl_ms: Annotated[int, typer.Argument(metavar="MS", ge=1, description="The new TTL in milliseconds.")],
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
     deadline_ms: DeadlineOption = DEFAULT_DEADLINE_MS,
     output: OutputOption = Output.TABLE,
     rev: Annotated[
-        int | None, typer.Option("--rev", min=1, help="Set the TTL only if the key is at this revision (CP only).")
+        int | None,
+        typer.Option("--rev", ge=1, description="Set the TTL only if the key is at this revision (CP only)."),
     ] = None,
     w: WriteQuorumOption = None,
     pw: WritePrimariesOption = None,

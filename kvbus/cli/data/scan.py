@@ -45,14 +45,14 @@ from kvbus.system.byte_text import bytes_for_json, readable
 
 
 def scan(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="List only keys with this prefix.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", description="List only keys with this prefix.")] = "",
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,
-    values: Annotated[bool, typer.Option("--values", help="Also show the values.")] = False,
-    start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher keys.")] = None,
-    end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this key.")] = None,
-    reverse: Annotated[bool, typer.Option("--reverse", help="List the keys in descending order.")] = False,
-    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Maximum number of keys to list.")] = None,
+    values: Annotated[bool, typer.Option("--values", description="Also show the values.")] = False,
+    start: Annotated[str | None, typer.Option(metavar="KEY", description="List only this key and higher keys.")] = None,
+    end: Annotated[str | None, typer.Option(metavar="KEY", description="List only keys below this key.")] = None,
+    reverse: Annotated[bool, typer.Option("--reverse", description="List the keys in descending order.")] = False,
+    limit: Annotated[int | None, typer.Option("--limit", ge=1, description="Maximum number of keys to list.")] = None,
     r: ReadQuorumOption = None,
     pr: ReadPrimariesOption = None,
     cl: LevelOption = None,
@@ -61,7 +61,9 @@ def scan(
     output: OutputOption = Output.TABLE,
     parts: PartsOption = None,
     hash_tag: HashTagOption = None,
-    internal: Annotated[bool, typer.Option("--internal", help="Also list the stored results of transact.")] = False,
+    internal: Annotated[
+        bool, typer.Option("--internal", description="Also list the stored results of transact.")
+    ] = False,
 ) -> None:
     """List the keys of a keyspace.
 

@@ -39,7 +39,7 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json, readable
 
-MembersArgument = Annotated[list[str], typer.Argument(metavar="MEMBER...", help="One or more members.")]
+MembersArgument = Annotated[list[str], typer.Argument(metavar="MEMBER...", description="One or more members.")]
 
 
 def add(
@@ -91,10 +91,12 @@ def remove(
 def set_fields(
     key: KeyArgument,
     given: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME=VALUE]...", help="Fields to set. A name ends at the first =.")
+        list[str] | None,
+        typer.Argument(metavar="[NAME=VALUE]...", description="Fields to set. A name ends at the first =."),
     ] = None,
     removed: Annotated[
-        list[str] | None, typer.Option("--remove", metavar="NAME", help="Remove a field. You can repeat this option.")
+        list[str] | None,
+        typer.Option("--remove", metavar="NAME", description="Remove a field. You can repeat this option."),
     ] = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,

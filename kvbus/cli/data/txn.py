@@ -29,19 +29,22 @@ Texts = list[str] | None
 
 def txn(
     expect: Annotated[
-        Texts, typer.Option("--expect", metavar="KEY=REV", help="Require this revision. 0 requires an absent key.")
+        Texts,
+        typer.Option("--expect", metavar="KEY=REV", description="Require this revision. 0 requires an absent key."),
     ] = None,
     put: Annotated[
-        Texts, typer.Option("--put", metavar="KEY=VALUE", help="Write a value. The key ends at the first =.")
+        Texts, typer.Option("--put", metavar="KEY=VALUE", description="Write a value. The key ends at the first =.")
     ] = None,
-    delete: Annotated[Texts, typer.Option("--delete", metavar="KEY", help="Delete a key.")] = None,
-    get: Annotated[Texts, typer.Option("--get", metavar="KEY", help="Read a key as it was before the writes.")] = None,
+    delete: Annotated[Texts, typer.Option("--delete", metavar="KEY", description="Delete a key.")] = None,
+    get: Annotated[
+        Texts, typer.Option("--get", metavar="KEY", description="Read a key as it was before the writes.")
+    ] = None,
     key_ttl: Annotated[
-        Texts, typer.Option("--key-ttl-ms", metavar="KEY=MS", help="The TTL of one --put, instead of --ttl-ms.")
+        Texts, typer.Option("--key-ttl-ms", metavar="KEY=MS", description="The TTL of one --put, instead of --ttl-ms.")
     ] = None,
     ttl_ms: TtlOption = None,
     once: Annotated[
-        str | None, typer.Option("--id", help="Idempotency key: a retry with the same id is applied only once.")
+        str | None, typer.Option("--id", description="Idempotency key: a retry with the same id is applied only once.")
     ] = None,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: KeyspaceOption = DEFAULT_KEYSPACE,

@@ -19,9 +19,9 @@ from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.system.byte_text import bytes_for_json, readable
 
 PrefixArgument = Annotated[
-    str, typer.Argument(metavar="[PREFIX]", help="Watch only keys with this prefix. Defaults to all keys.")
+    str, typer.Argument(metavar="[PREFIX]", description="Watch only keys with this prefix. Defaults to all keys.")
 ]
-InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", help="Print the current values first.")]
+InitialOption = Annotated[bool, typer.Option("--initial/--no-initial", description="Print the current values first.")]
 
 
 def watch(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from rich.console import Console
 from rich.table import Table
@@ -16,7 +15,7 @@ KEYSPACES = {"AP": "default", "CP": "bank"}
 """The demo's keyspaces, by mode."""
 _SITUATIONS = ("one node down", "minority side", "majority side")
 
-Request: TypeAlias = Callable[[], PutReply | GetReply]
+type Request = Callable[[], PutReply | GetReply]
 
 
 class AvailabilityTable:

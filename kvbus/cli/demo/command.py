@@ -21,7 +21,8 @@ from kvbus.system.shell_quoting import own_command
 
 def demo(
     scene: Annotated[
-        Literal["all", "scale"], typer.Argument(help='Use "all" for the main tour, or "scale" to see autoscaling.')
+        Literal["all", "scale"],
+        typer.Argument(description='Use "all" for the main tour, or "scale" to see autoscaling.'),
     ] = "all",
 ) -> None:
     """Run a guided tour on a temporary local cluster.

@@ -48,18 +48,18 @@ class Row(NamedTuple):
 
 
 def check_history(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="A recorded history, or - for standard input.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", description="A recorded history, or - for standard input.")],
     model: Annotated[
         Model,
         typer.Option(
             "--model",
-            help="The data model: register (put, get, delete, cas) or set (add, remove, read).",
+            description="The data model: register (put, get, delete, cas) or set (add, remove, read).",
             show_default=False,
         ),
     ],
     budget: Annotated[
         int | None,
-        typer.Option("--budget", min=1, help="The maximum number of states to search. The default is 500,000."),
+        typer.Option("--budget", ge=1, description="The maximum number of states to search. The default is 500,000."),
     ] = None,
     output: OutputOption = Output.TABLE,
 ) -> None:

@@ -17,7 +17,8 @@ from kvbus.core.faults.partition_spec import parse_partition
 from kvbus.errors import ConfigError
 
 app = typer.Typer(
-    help='Drop, delay, duplicate or hold messages between running nodes until you run "kvbus heal", or hang a node.',
+    description='Drop, delay, duplicate or hold messages between running nodes until you run "kvbus heal", or hang a '
+    "node.",
     no_args_is_help=True,
 )
 
@@ -25,12 +26,13 @@ WaysArgument = Annotated[
     str,
     typer.Argument(
         metavar="WAYS",
-        help='The affected directions: "n1 -> n2,n3" is one-way (* means all nodes), and "n1 | n2" is two-way.',
+        description='The affected directions: "n1 -> n2,n3" is one-way (* means all nodes), and "n1 | n2" is two-way.',
         show_default=False,
     ),
 ]
 ChanceOption = Annotated[
-    float, typer.Option("--chance", metavar="P", help="The fraction of messages affected: above 0 and at most 1.")
+    float,
+    typer.Option("--chance", metavar="P", description="The fraction of messages affected: above 0 and at most 1."),
 ]
 
 
@@ -48,9 +50,11 @@ def drop(
 @app.command()
 def delay(
     ways: WaysArgument,
-    ms: Annotated[int, typer.Option("--ms", min=0, max=MAX_MS, help="The delay in milliseconds.", show_default=False)],
+    ms: Annotated[
+        int, typer.Option("--ms", ge=0, le=MAX_MS, description="The delay in milliseconds.", show_default=False)
+    ],
     jitter_ms: Annotated[
-        int, typer.Option("--jitter-ms", min=0, max=MAX_MS, help="The maximum random extra delay in milliseconds.")
+        int, typer.Option("--jitter-ms", ge=0, le=MAX_MS, description="The maximum random extra delay in milliseconds.")
     ] = 0,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,
@@ -85,9 +89,11 @@ def clog(
 
 @app.command()
 def hang(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the node, such as n3.", show_default=False)],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", description="The name of the node, such as n3.", show_default=False)
+    ],
     seconds: Annotated[
-        int, typer.Option("--seconds", min=1, max=MAX_HANG_MS // 1000, help="The duration of the fault.")
+        int, typer.Option("--seconds", ge=1, le=MAX_HANG_MS // 1000, description="The duration of the fault.")
     ] = 60,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     output: OutputOption = Output.TABLE,

@@ -18,7 +18,7 @@ SidesArgument = Annotated[
     str,
     typer.Argument(
         metavar="SIDES",
-        help='The sides ("n1 | n2,n3"), one direction ("n1 -> n2"), or a single node to isolate ("n1").',
+        description='The sides ("n1 | n2,n3"), one direction ("n1 -> n2"), or a single node to isolate ("n1").',
         show_default=False,
     ),
 ]

@@ -44,48 +44,54 @@ _MAX_SECONDS = 100_000.0
 
 def torture(
     mode: Annotated[
-        str | None, typer.Option(help="The keyspace mode to test. The default is ap.", show_default=False)
+        str | None, typer.Option(description="The keyspace mode to test. The default is ap.", show_default=False)
     ] = None,
     seeds: Annotated[
         str | None,
         typer.Option(
-            help="The seeds to run, such as 1-300 or 4,17,23. The default is 1-20.", metavar="SEEDS", show_default=False
+            description="The seeds to run, such as 1-300 or 4,17,23. The default is 1-20.",
+            metavar="SEEDS",
+            show_default=False,
         ),
     ] = None,
     nodes: Annotated[
-        int | None, typer.Option(min=1, max=100, help="Nodes in each cluster. The default is 5.", show_default=False)
+        int | None,
+        typer.Option(ge=1, le=100, description="Nodes in each cluster. The default is 5.", show_default=False),
     ] = None,
-    seconds: Annotated[float, typer.Option(min=1.0, help="Virtual seconds of workload per seed.")] = 20.0,
+    seconds: Annotated[float, typer.Option(ge=1.0, description="Virtual seconds of workload per seed.")] = 20.0,
     theme: Annotated[
         str | None,
         typer.Option(
-            help='Inject only this group of faults, such as "partitions", "crashes", "lossy network" or '
+            description='Inject only this group of faults, such as "partitions", "crashes", "lossy network" or '
             '"rebalancing". "overload" sends a spike of load to slow nodes. '
             '"swarm" combines faults from all groups with admin commands. '
             '"liveness" makes one member fail permanently.'
         ),
     ] = None,
-    minutes: Annotated[float | None, typer.Option(min=0.0, help="Start no new seeds after this many minutes.")] = None,
+    minutes: Annotated[
+        float | None, typer.Option(ge=0.0, description="Start no new seeds after this many minutes.")
+    ] = None,
     resume: Annotated[
-        Path | None, typer.Option(help="Record results in this file, and skip the seeds that it already contains.")
+        Path | None,
+        typer.Option(description="Record results in this file, and skip the seeds that it already contains."),
     ] = None,
     jobs: Annotated[
-        int | None, typer.Option(min=1, help="The number of worker processes. The default is one per CPU core.")
+        int | None, typer.Option(ge=1, description="The number of worker processes. The default is one per CPU core.")
     ] = None,
     plan: Annotated[
-        Path | None, typer.Option(help="Replay a saved plan, such as the plan.json that --save writes.")
+        Path | None, typer.Option(description="Replay a saved plan, such as the plan.json that --save writes.")
     ] = None,
     save: Annotated[
         Path | None,
         typer.Option(
-            help="Save the plan, the client history and a readable event log in this directory. "
+            description="Save the plan, the client history and a readable event log in this directory. "
             "Needs one seed or --plan."
         ),
     ] = None,
     shrink: Annotated[
         bool,
         typer.Option(
-            "--shrink", help="Reduce a failing plan to a smaller one that still fails. Needs one seed or --plan."
+            "--shrink", description="Reduce a failing plan to a smaller one that still fails. Needs one seed or --plan."
         ),
     ] = False,
     output: OutputOption = Output.TABLE,

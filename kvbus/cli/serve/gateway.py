@@ -29,58 +29,73 @@ class RoutingChoice(StrEnum):
 
 def gateway(
     redis: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Serve Redis clients, for example at 127.0.0.1:6379.")
+        str | None, typer.Option(metavar="HOST:PORT", description="Serve Redis clients, for example at 127.0.0.1:6379.")
     ] = None,
     http: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="Serve HTTP and metrics, for example at 127.0.0.1:8080.")
+        str | None,
+        typer.Option(metavar="HOST:PORT", description="Serve HTTP and metrics, for example at 127.0.0.1:8080."),
     ] = None,
     db: Annotated[
         list[str] | None,
-        typer.Option(metavar="NUMBER=KEYSPACE", help="Keyspace of a Redis database (repeatable). 0 is default."),
+        typer.Option(metavar="NUMBER=KEYSPACE", description="Keyspace of a Redis database (repeatable). 0 is default."),
     ] = None,
     create: Annotated[
-        bool, typer.Option("--create", help="Create each missing keyspace of --db so that it serves every command.")
+        bool,
+        typer.Option("--create", description="Create each missing keyspace of --db so that it serves every command."),
     ] = False,
     redis_deadline_ms: Annotated[
         int | None,
         typer.Option(
-            metavar="MS", min=500, max=60_000, help="Time after which a Redis command fails. The default is 4500."
+            metavar="MS", ge=500, le=60_000, description="Time after which a Redis command fails. The default is 4500."
         ),
     ] = None,
     redis_max_clients: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Maximum number of Redis connections. The default is 10000.")
+        int | None,
+        typer.Option(metavar="N", ge=1, description="Maximum number of Redis connections. The default is 10000."),
     ] = None,
     allow_flush: Annotated[
-        bool, typer.Option("--allow-flush", help="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
+        bool, typer.Option("--allow-flush", description="Let Redis clients delete all keys with FLUSHDB and FLUSHALL.")
     ] = False,
-    no_scripts: Annotated[bool, typer.Option("--no-scripts", help="Refuse Lua scripts from Redis clients.")] = False,
+    no_scripts: Annotated[
+        bool, typer.Option("--no-scripts", description="Refuse Lua scripts from Redis clients.")
+    ] = False,
     users: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="TOML file that maps passwords to credentials.", rich_help_panel=_SECURITY),
+        typer.Option(
+            metavar="FILE", description="TOML file that maps passwords to credentials.", rich_help_panel=_SECURITY
+        ),
     ] = None,
     tls_cert: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Certificate chain (PEM) for both listeners.", rich_help_panel=_SECURITY),
+        typer.Option(
+            metavar="FILE", description="Certificate chain (PEM) for both listeners.", rich_help_panel=_SECURITY
+        ),
     ] = None,
     tls_key: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Private key (PEM) of the certificate.", rich_help_panel=_SECURITY),
+        typer.Option(metavar="FILE", description="Private key (PEM) of the certificate.", rich_help_panel=_SECURITY),
     ] = None,
     allow_host: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME", help="Host name that HTTP clients may use without --users.", rich_help_panel=_SECURITY
+            metavar="NAME",
+            description="Host name that HTTP clients may use without --users.",
+            rich_help_panel=_SECURITY,
         ),
     ] = None,
     insecure: Annotated[
         bool,
         typer.Option(
-            "--insecure", help="Allow a non-loopback address without TLS or passwords.", rich_help_panel=_SECURITY
+            "--insecure",
+            description="Allow a non-loopback address without TLS or passwords.",
+            rich_help_panel=_SECURITY,
         ),
     ] = False,
     routing: Annotated[
         RoutingChoice,
-        typer.Option(help="Send each request to a replica (topology), or to the first reachable node given (direct)."),
+        typer.Option(
+            description="Send each request to a replica (topology), or to the first reachable node given (direct)."
+        ),
     ] = RoutingChoice.TOPOLOGY,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
 ) -> None:

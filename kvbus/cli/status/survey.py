@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from time import time
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens, moving_replicas
 from kvbus.cluster.clock import TOLERANCE_MS
@@ -15,7 +15,6 @@ from kvbus.core.health.probation import culprits
 from kvbus.core.topology.loss_report import LossReport
 from kvbus.errors import ClientError, Unsupported
 
-T = TypeVar("T")
 REPAIRED_KEYS = "ap_repaired_keys_total"
 _AWAITED = "ap_collection_waits_for_"
 _MAX_THREADS = 16
@@ -23,7 +22,7 @@ _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
 
 
-class _Stat(Generic[T]):
+class _Stat[T]:
     """An attribute of :class:`NodeReport` that ``convert`` derives from one statistic, or from None if it is absent."""
 
     def __init__(self, convert: Callable[[int | None], T], name: str) -> None:

@@ -26,12 +26,14 @@ def inspect(
         list[Path],
         typer.Argument(
             metavar="FILE…",
-            help="Files from a data directory, such as log segments, tables or manifests.",
+            description="Files from a data directory, such as log segments, tables or manifests.",
             show_default=False,
         ),
     ],
-    keys: Annotated[bool, typer.Option("--keys", help="Also show each key and its stored bytes.")] = False,
-    limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of rows per listing.")] = DEFAULT_LIMIT,
+    keys: Annotated[bool, typer.Option("--keys", description="Also show each key and its stored bytes.")] = False,
+    limit: Annotated[
+        int, typer.Option("--limit", ge=0, description="Maximum number of rows per listing.")
+    ] = DEFAULT_LIMIT,
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,
 ) -> None:

@@ -28,16 +28,16 @@ _MAX_FAILURES = 3
 """The wait for a flush or a compaction ends after this many failed jobs, because a node retries them for ever."""
 
 NodeArgument = Annotated[
-    str | None, typer.Argument(metavar="NODE", help="A node's name. Defaults to all nodes.", show_default=False)
+    str | None, typer.Argument(metavar="NODE", description="A node's name. Defaults to all nodes.", show_default=False)
 ]
-WaitOption = Annotated[bool, typer.Option("--wait", help="Wait until the job has finished.")]
+WaitOption = Annotated[bool, typer.Option("--wait", description="Wait until the job has finished.")]
 PartitionOption = Annotated[
     int | None,
     typer.Option(
-        "--partition", help="Repair only this partition. To find a key's partition, run: kvbus get KEY --explain"
+        "--partition", description="Repair only this partition. To find a key's partition, run: kvbus get KEY --explain"
     ),
 ]
-TimeoutOption = Annotated[float, typer.Option("--timeout", min=0.0, help="Maximum time to wait, in seconds.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", ge=0.0, description="Maximum time to wait, in seconds.")]
 
 
 @dataclass(slots=True)

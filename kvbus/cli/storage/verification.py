@@ -36,7 +36,9 @@ _ROCKS = "rocks"
 def verify(
     data_dir: Annotated[
         Path,
-        typer.Argument(metavar="DATA_DIR", help="A stopped node's data_dir, or a backup of one.", show_default=False),
+        typer.Argument(
+            metavar="DATA_DIR", description="A stopped node's data_dir, or a backup of one.", show_default=False
+        ),
     ],
     engine: EngineOption = "lsm",
     output: OutputOption = Output.TABLE,

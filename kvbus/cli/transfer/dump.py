@@ -28,31 +28,35 @@ _DEADLINE_MS = 30_000
 
 
 def dump(
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", description="Export only keys with this prefix.")] = "",
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
         str | None,
         typer.Option(
-            "--ks", "--keyspace", metavar="KEYSPACE", help="Keyspace to export.", show_default=DEFAULT_KEYSPACE
+            "--ks", "--keyspace", metavar="KEYSPACE", description="Keyspace to export.", show_default=DEFAULT_KEYSPACE
         ),
     ] = None,
     all_keyspaces: Annotated[
         bool,
-        typer.Option("--all-keyspaces", help="Export all keyspaces. kvbus load restores each record to its keyspace."),
+        typer.Option(
+            "--all-keyspaces", description="Export all keyspaces. kvbus load restores each record to its keyspace."
+        ),
     ] = False,
     output: Annotated[
         Path | None,
         typer.Option(
             "--output",
             metavar="FILE",
-            help="Write to this file atomically. The suffix .csv selects CSV, and .gz compresses.",
+            description="Write to this file atomically. The suffix .csv selects CSV, and .gz compresses.",
         ),
     ] = None,
     cl: LevelOption = None,
     deadline_ms: DeadlineOption = _DEADLINE_MS,
     plain: Annotated[
         bool,
-        typer.Option("--plain", help="Omit the fields dumped_at_ms and dump_info, which other programs do not need."),
+        typer.Option(
+            "--plain", description="Omit the fields dumped_at_ms and dump_info, which other programs do not need."
+        ),
     ] = False,
 ) -> None:
     """Export the keys and values of a keyspace as JSON lines or CSV, for kvbus load.

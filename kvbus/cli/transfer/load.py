@@ -78,7 +78,8 @@ def _encoding(given: str | None) -> str | None:
 
 def load(
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="A file of records, - for standard input, or redis://HOST:PORT/DB.")
+        str,
+        typer.Argument(metavar="FILE", description="A file of records, - for standard input, or redis://HOST:PORT/DB."),
     ],
     cluster: ClusterOptions = FROM_ENVIRONMENT,
     ks: Annotated[
@@ -87,7 +88,7 @@ def load(
             "--ks",
             "--keyspace",
             metavar="KEYSPACE",
-            help="The only keyspace to write to. The default is the URL's, or else the one that the file names.",
+            description="The only keyspace to write to. The default is the URL's, or else the one that the file names.",
         ),
     ] = None,
     w: WriteQuorumOption = None,
@@ -98,62 +99,76 @@ def load(
     output: OutputOption = Output.TABLE,
     key: Annotated[
         str | None,
-        typer.Option(metavar="COLUMN", help="Column or JSON field that holds the keys.", rich_help_panel=_TABLES),
+        typer.Option(
+            metavar="COLUMN", description="Column or JSON field that holds the keys.", rich_help_panel=_TABLES
+        ),
     ] = None,
     value: Annotated[
         str | None,
-        typer.Option(metavar="COLUMN", help="Column or JSON field that holds the values.", rich_help_panel=_TABLES),
+        typer.Option(
+            metavar="COLUMN", description="Column or JSON field that holds the values.", rich_help_panel=_TABLES
+        ),
     ] = None,
     skip_others: Annotated[
-        bool, typer.Option("--skip-others", help="Ignore unknown columns.", rich_help_panel=_TABLES)
+        bool, typer.Option("--skip-others", description="Ignore unknown columns.", rich_help_panel=_TABLES)
     ] = False,
     encoding: Annotated[
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Encoding of a file that is not UTF-8 or UTF-16, such as windows-1252.",
+            description="Encoding of a file that is not UTF-8 or UTF-16, such as windows-1252.",
             callback=_encoding,
             rich_help_panel=_TABLES,
         ),
     ] = None,
     empty_values: Annotated[
-        bool, typer.Option("--empty-values", help="Accept an etcd export even if all its values are empty.")
+        bool, typer.Option("--empty-values", description="Accept an etcd export even if all its values are empty.")
     ] = False,
     restart_ttls: Annotated[
         bool,
         typer.Option(
             "--restart-ttls",
-            help="Count TTLs from the time of the import, not of the dump. This revives keys that have expired since.",
+            description="Count TTLs from the time of the import, not of the dump. This revives keys that have expired "
+            "since.",
         ),
     ] = False,
     restart_revisions: Annotated[
         bool,
         typer.Option(
             "--restart-revisions",
-            help="Do not raise the revisions of an empty CP keyspace. A cas from before the dump may then succeed.",
+            description="Do not raise the revisions of an empty CP keyspace. A cas from before the dump may then "
+            "succeed.",
         ),
     ] = False,
     partial: Annotated[
         bool,
-        typer.Option("--partial", help="Accept a dump that lacks records, for example after filtering with grep."),
+        typer.Option(
+            "--partial", description="Accept a dump that lacks records, for example after filtering with grep."
+        ),
     ] = False,
     last_wins: Annotated[
-        bool, typer.Option("--last-wins", help="Accept a file that repeats keys, and keep the last value of each.")
+        bool,
+        typer.Option("--last-wins", description="Accept a file that repeats keys, and keep the last value of each."),
     ] = False,
     collection: Annotated[
         str | None,
-        typer.Option(metavar="PREFIX", help="Store each key as a collection with this prefix stores a string key."),
+        typer.Option(
+            metavar="PREFIX", description="Store each key as a collection with this prefix stores a string key."
+        ),
     ] = None,
     hash_tag: Annotated[
         bool | None,
         typer.Option(
             "--hash-tag/--no-hash-tag",
-            help="With --collection, whether it has a hash tag. By default, it has one if its existing keys have one.",
+            description="With --collection, whether it has a hash tag. By default, it has one if its existing keys "
+            "have one.",
         ),
     ] = None,
     strings: Annotated[
         Strings | None,
-        typer.Option(help='With --collection, whether a string or cell such as "42" is text, or the JSON to store.'),
+        typer.Option(
+            description='With --collection, whether a string or cell such as "42" is text, or the JSON to store.'
+        ),
     ] = None,
 ) -> None:
     """Import records from JSON lines, a JSON array or object, CSV, an etcd or Consul export, or Redis.

@@ -21,7 +21,7 @@ from pathlib import Path
 from random import getrandbits, random
 from time import monotonic
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 from kvbus.client.aio.call_order import CallOrder
 from kvbus.client.aio.collection import AsyncCollection
@@ -71,8 +71,6 @@ from kvbus.client.transport.sockets import SocketPool
 from kvbus.client.url import parse_addresses
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.errors import ClientError
-
-T = TypeVar("T")
 
 
 class AsyncClient(DefaultOptions):
@@ -233,7 +231,7 @@ class AsyncClient(DefaultOptions):
     # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
     # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
@@ -243,7 +241,7 @@ class AsyncClient(DefaultOptions):
     ) -> T: ...
 
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], T],
         *,
@@ -253,7 +251,7 @@ class AsyncClient(DefaultOptions):
     ) -> T: ...
 
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
@@ -263,7 +261,7 @@ class AsyncClient(DefaultOptions):
     ) -> T | None: ...
 
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], T],
         *,
@@ -273,7 +271,7 @@ class AsyncClient(DefaultOptions):
     ) -> T | None: ...
 
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
@@ -285,7 +283,7 @@ class AsyncClient(DefaultOptions):
     ) -> T: ...
 
     @overload
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], T],
         *,
@@ -296,7 +294,7 @@ class AsyncClient(DefaultOptions):
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
-    async def transact(
+    async def transact[T](
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T] | T],
         *,
@@ -419,7 +417,7 @@ class AsyncClient(DefaultOptions):
         return await self._perform(procedures.touch(self._caller, key, ttl_ms, options))
 
     @overload
-    def collection(
+    def collection[T](
         self,
         prefix: str,
         value_type: type[T],
@@ -624,11 +622,11 @@ class AsyncClient(DefaultOptions):
             return entries
         return await self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
 
-    async def _pages(self, scan: Scan) -> AsyncGenerator[list[ScanEntry], None]:
+    async def _pages(self, scan: Scan) -> AsyncGenerator[list[ScanEntry]]:
         while not scan.finished:
             yield await self._next_page(scan)
 
-    async def _perform(self, procedure: Procedure[T], result: object = None, *, turn: Turn | None = None) -> T:
+    async def _perform[T](self, procedure: Procedure[T], result: object = None, *, turn: Turn | None = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
         while True:
             try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from kvbus.client.aio.mirror import AsyncMirror
 from kvbus.client.api.feed import ChangeBatch
@@ -35,11 +35,8 @@ if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
     from kvbus.client.aio.watch import AsyncChanges
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class AsyncCollection(Generic[T]):
+class AsyncCollection[T]:
     """A :class:`Collection` whose methods must be awaited. :meth:`AsyncClient.collection` creates it."""
 
     def __init__(self, client: AsyncClient, view: View[T]) -> None:
@@ -209,7 +206,7 @@ class AsyncCollection(Generic[T]):
                 raise Unsupported(f"if_rev needs a CP keyspace ({error.message})", details=error.details) from error
             raise
 
-    async def _perform(self, steps: Steps[R]) -> R:
+    async def _perform[R](self, steps: Steps[R]) -> R:
         result = None
         while True:
             try:
@@ -219,7 +216,7 @@ class AsyncCollection(Generic[T]):
             result = await call(self._client)
 
 
-class AsyncResults(AsyncIterator[R]):
+class AsyncResults[R](AsyncIterator[R]):
     """The keys or items of a scan. Unlike a generator, the iteration can continue after an invalid value."""
 
     def __init__(self, entries: AsyncEntries, listing: Listing[Any], *, with_values: bool) -> None:
@@ -243,7 +240,7 @@ class AsyncResults(AsyncIterator[R]):
         self._listing.add([])
 
 
-class AsyncCollectionInTransaction(TransactionWrites[T]):
+class AsyncCollectionInTransaction[T](TransactionWrites[T]):
     """A collection inside :meth:`AsyncClient.transact`. Only ``get`` must be awaited."""
 
     def __init__(self, view: View[T], transaction: AsyncTransaction) -> None:
@@ -256,7 +253,7 @@ class AsyncCollectionInTransaction(TransactionWrites[T]):
         return self._view.decode(key, () if stored is None else [stored])
 
 
-class _Decoded(Generic[R, T]):
+class _Decoded[R, T]:
     """A watch or a feed, and the decoder of its changes."""
 
     def __init__(self, source: AsyncChanges[R], decode: ChangeDecoder[T]) -> None:
@@ -274,7 +271,7 @@ class _Decoded(Generic[R, T]):
         await self.aclose()
 
 
-class AsyncItemChanges(_Decoded[Change, T], AsyncIterator[ItemChange[T]]):
+class AsyncItemChanges[T](_Decoded[Change, T], AsyncIterator[ItemChange[T]]):
     """The changes of a collection's watch. ``async with`` waits until the watch has started."""
 
     async def __anext__(self) -> ItemChange[T]:
@@ -283,7 +280,7 @@ class AsyncItemChanges(_Decoded[Change, T], AsyncIterator[ItemChange[T]]):
                 return change
 
 
-class AsyncItemBatches(_Decoded[ChangeBatch[Change], T], AsyncIterator[ChangeBatch[ItemChange[T]]]):
+class AsyncItemBatches[T](_Decoded[ChangeBatch[Change], T], AsyncIterator[ChangeBatch[ItemChange[T]]]):
     """The batches of a collection's feed. An invalid value stops the feed, so that its batch cannot be skipped."""
 
     async def __anext__(self) -> ChangeBatch[ItemChange[T]]:

@@ -1,7 +1,7 @@
 """Coroutine methods that start when they are called, not when they are awaited.
 
-The method runs in the caller until it first has to wait, and a task runs the rest. Python 3.12 has eager tasks for this
-purpose, but Python 3.11 does not.
+The method runs in the caller until it first has to wait, and a task runs the rest. Unlike an eager task of asyncio, a
+call that does not wait creates no task.
 """
 
 from __future__ import annotations
@@ -10,16 +10,12 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from kvbus.client.aio.futures import ReplyFuture
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Owner = TypeVar("Owner")
 
-
-class _Started(Coroutine[Any, Any, T]):
+class _Started[T](Coroutine[Any, Any, T]):
     """A coroutine that is already waiting for ``awaited``, wrapped so that a task can take it over."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], awaited: object) -> None:
@@ -40,7 +36,7 @@ class _Started(Coroutine[Any, Any, T]):
         raise TypeError("only a task can continue a coroutine that has started")
 
 
-def starts_at_once(
+def starts_at_once[Owner, **P, T](
     can_use: Callable[[Any, asyncio.AbstractEventLoop], bool],
 ) -> Callable[
     [Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]], Callable[Concatenate[Owner, P], ReplyFuture[T]]
@@ -64,22 +60,11 @@ def starts_at_once(
                 return cast("ReplyFuture[T]", coroutine)
             return _start(coroutine, loop)
 
-        mark_as_coroutine_function(call)
+        # Decorators and mocks choose their wrappers by this mark.
+        inspect.markcoroutinefunction(call)
         return call
 
     return decorate
-
-
-def mark_as_coroutine_function(function: Callable[..., object]) -> None:
-    """Make ``inspect.iscoroutinefunction`` return True. Decorators and mocks choose their wrappers by it."""
-    mark = vars(inspect).get("markcoroutinefunction")
-    if mark is not None:
-        mark(function)
-    else:
-        # In Python 3.11, inspect reads only this flag. The flag does not change what a call does, because a coroutine
-        # is created by the instruction RETURN_GENERATOR, which an ordinary function lacks.
-        code = function.__code__
-        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:
@@ -89,7 +74,7 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def _start(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> ReplyFuture[T]:
+def _start[T](coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> ReplyFuture[T]:
     future: ReplyFuture[T] = ReplyFuture(loop=loop)
     try:
         awaited = coroutine.send(None)
@@ -104,7 +89,7 @@ def _start(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -
     return future
 
 
-def _copy_outcome(future: asyncio.Future[T], task: asyncio.Task[T]) -> None:
+def _copy_outcome[T](future: asyncio.Future[T], task: asyncio.Task[T]) -> None:
     if task.cancelled():
         future.cancel()
         return

@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Sequence
 from types import TracebackType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError
 
-T = TypeVar("T")
 
-
-class _SteppableFuture(asyncio.Future[T]):
+class _SteppableFuture[T](asyncio.Future[T]):
     """A future with the methods that a task uses to drive a coroutine."""
 
     __slots__ = ()
@@ -39,7 +37,7 @@ class _SteppableFuture(asyncio.Future[T]):
 _FUTURE_ONLY: Any = _SteppableFuture
 
 
-class ReplyFuture(_SteppableFuture[T], Coroutine[Any, Any, T]):
+class ReplyFuture[T](_SteppableFuture[T], Coroutine[Any, Any, T]):
     """The future of one operation. It is also a coroutine, so ``asyncio.create_task`` and task groups accept it.
 
     ``asyncio.wait`` rejects futures that are also coroutines. Both ``wait`` and ``gather`` hash their arguments before

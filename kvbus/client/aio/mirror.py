@@ -7,16 +7,14 @@ import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from contextvars import Context
-from typing import Self, TypeVar
+from typing import Self
 
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.collection.mirror import MirrorState
 from kvbus.client.collection.view import ChangeDecoder
 
-T = TypeVar("T")
 
-
-class AsyncMirror(MirrorState[T]):
+class AsyncMirror[T](MirrorState[T]):
     """A :class:`Mirror` for ``async with``. :meth:`AsyncCollection.mirror` creates it."""
 
     def __init__(self, watch: Callable[[], AsyncChanges], decode: ChangeDecoder[T]) -> None:

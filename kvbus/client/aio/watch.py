@@ -8,10 +8,10 @@ from contextlib import suppress
 from types import TracebackType
 from typing import NoReturn, Self
 
-from kvbus.client.api.watch import Event, Watch
+from kvbus.client.api.watch import Change, Watch
 
 
-class AsyncChanges(AsyncGenerator[Event, None]):
+class AsyncChanges[Event = Change](AsyncGenerator[Event]):
     """The changes of one watch or feed, which stops when you close this iterator or drop the last reference to it.
 
     The iterator is also an asynchronous context manager, which waits until the watch has started and closes it on exit.

@@ -7,7 +7,7 @@ returned for one attempt. The caller then sends back that attempt's outcome, whi
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvbus.client.api.procedures import Pause
 from kvbus.client.failures import Unreachable
@@ -15,9 +15,7 @@ from kvbus.client.overload import is_sustained
 from kvbus.client.replies import TxnConflict, TxnReply
 from kvbus.errors import ClientError, NoQuorum, Overloaded, PossiblyUndone, ShuttingDown, StaleEpoch
 
-T = TypeVar("T")
-Attempt = TypeVar("Attempt")
-Steps = Generator[Attempt | Pause, Any, T]
+type Steps[Attempt, T] = Generator[Attempt | Pause, Any, T]
 
 ID_BYTES = 16
 TEMPORARY = (NoQuorum, Overloaded, ShuttingDown, StaleEpoch, Unreachable)
@@ -73,7 +71,7 @@ def is_unknown(outcome: object) -> bool:
     return isinstance(outcome, ClientError) and not outcome.definite
 
 
-def combined(*outcomes: T) -> T:
+def combined[T](*outcomes: T) -> T:
     """Return the outcome of a request, given those of its attempts.
 
     Only a success replaces an unknown outcome, because a rejection says nothing about an earlier attempt.
@@ -82,17 +80,17 @@ def combined(*outcomes: T) -> T:
     return next(filter(is_unknown, outcomes), last) if isinstance(last, ClientError) else last
 
 
-def repeat(send: Callable[[int], Attempt], schedule: Schedule) -> Steps[Attempt, Any]:
+def repeat[Attempt](send: Callable[[int], Attempt], schedule: Schedule) -> Steps[Attempt, Any]:
     """Send a request until it has a final outcome, and return that outcome. ``send`` takes a timeout in ms."""
     return combined(*(yield from _attempts(send, schedule)))
 
 
-def read(send: Callable[[int], Attempt], clock: Callable[[], float], deadline: float) -> Steps[Attempt, Any]:
+def read[Attempt](send: Callable[[int], Attempt], clock: Callable[[], float], deadline: float) -> Steps[Attempt, Any]:
     """Repeat a request that writes nothing. A lost attempt has no effect, so the last outcome is the result."""
     return (yield from _attempts(send, Schedule(clock, deadline)))[-1]
 
 
-def commit(
+def commit[Attempt](
     send: Callable[[int], Attempt],
     retire_id: Callable[[int], Attempt] | None,
     expect: Mapping[bytes, int],
@@ -123,7 +121,7 @@ def commit(
     return outcome
 
 
-def _attempts(send: Callable[[int], Attempt], schedule: Schedule) -> Steps[Attempt, list[Any]]:
+def _attempts[Attempt](send: Callable[[int], Attempt], schedule: Schedule) -> Steps[Attempt, list[Any]]:
     outcomes = [(yield send(schedule.timeout_ms()))]
     while schedule.should_retry(outcomes[-1]) and (pause := schedule.next_pause([combined(*outcomes)])):
         yield pause

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from struct import Struct, iter_unpack, pack
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from zlib import crc32
 
 from kvbus.client.api import requests
@@ -31,14 +31,13 @@ from kvbus.client.replies import Fields
 from kvbus.core.history import history_lost
 from kvbus.errors import BadRequest, ClientError, StaleEpoch, Unsupported
 
-C = TypeVar("C")
 _VERSION = 1
 _HEAD = Struct(">BIQI")
 """The start of a cursor: its version, its origin and the CRC-32 of the prefix. The positions and a CRC-32 follow."""
 _POSITION_BYTES, _CHECKSUM_BYTES = 8, 4
 
 
-class ChangeBatch(NamedTuple, Generic[C]):
+class ChangeBatch[C](NamedTuple):
     """The next changes of a feed. A transaction is never split between batches.
 
     Attributes:

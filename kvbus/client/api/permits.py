@@ -10,15 +10,13 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable
 from threading import RLock
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvbus.client.api.lease import LockSettings, LockState
 from kvbus.client.api.procedures import Caller, Procedure
 
-Permit = TypeVar("Permit", bound=LockState)
 
-
-class _Entry(NamedTuple, Generic[Permit]):
+class _Entry[Permit: LockState](NamedTuple):
     permit: Permit
     holder: object
     # The entry of a ``with`` block lasts until its end, even if the permit is released inside the block.
@@ -27,7 +25,7 @@ class _Entry(NamedTuple, Generic[Permit]):
     is_vacant: bool = False
 
 
-class SemaphoreState(LockState, Generic[Permit]):
+class SemaphoreState[Permit: LockState](LockState):
     """The part of the semaphores that performs no I/O."""
 
     def __init__(self, caller: Caller, settings: LockSettings, perform: Callable[[Procedure[None]], Any]) -> None:

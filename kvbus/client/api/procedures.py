@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.batch_errors import raise_batch_error
@@ -40,8 +40,6 @@ from kvbus.client.failures import ClientOverloaded, Siblings
 from kvbus.client.replies import DeletedCount, Fields, GetReply, Outcome, PutReply, ScanEntry, revised_entry
 from kvbus.errors import ClientError, Conflict, Unsupported, WrongType
 
-T = TypeVar("T")
-
 
 class Pause(NamedTuple):
     """A step that sleeps. If it has a ``wakeup``, the client waits for that instead, for at most ``seconds``."""
@@ -50,7 +48,7 @@ class Pause(NamedTuple):
     wakeup: Wakeup | None = None
 
 
-Procedure = Generator[Sequence[Operation] | Pause | Turn, Any, T]
+type Procedure[T] = Generator[Sequence[Operation] | Pause | Turn, Any, T]
 PICKLING_ADVICE = (
     "a kvbus client or lock cannot be pickled or deep-copied; pass the cluster's URL, and call from_url in the other "
     "process"

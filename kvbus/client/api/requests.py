@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import (
@@ -55,12 +55,13 @@ Puts = Mapping[Any, TxnValue]
 """The puts of a transaction. Each key maps to a value, or to a value and its TTL in milliseconds."""
 
 CallerOptions = Mapping[str, object]
-Request = TypeVar("Request", bound=Operation)
-OperationFactory = Callable[[str, RequestParams, bytes | None, WireValue | None, bytes | None], Request]
+type OperationFactory[Request: Operation] = Callable[
+    [str, RequestParams, bytes | None, WireValue | None, bytes | None], Request
+]
 """The constructor of the operation class that a client uses."""
 
 
-def put(
+def put[Request: Operation](
     factory: OperationFactory[Request],
     defaults: RequestParams,
     key: object,
@@ -92,13 +93,15 @@ def wire_value(value: object) -> WireValue:
     return to_wire(TypedValue(plain, frozenset(to_bytes(member, "a member") for member in value.members), fields))
 
 
-def get(factory: OperationFactory[Request], defaults: RequestParams, key: object, options: CallerOptions) -> Request:
+def get[Request: Operation](
+    factory: OperationFactory[Request], defaults: RequestParams, key: object, options: CallerOptions
+) -> Request:
     if options:
         defaults = resolve_params(defaults, options, GET_OPTIONS, "get")
     return factory("get", defaults, key if type(key) is bytes else to_bytes(key, "key"), None, None)
 
 
-def delete(
+def delete[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, key: object, ctx: object, options: CallerOptions
 ) -> Request:
     if options:
@@ -106,7 +109,7 @@ def delete(
     return factory("delete", defaults, to_bytes(key, "key"), None, None if ctx is None else bytes_only(ctx, "ctx"))
 
 
-def cas(
+def cas[Request: Operation](
     factory: OperationFactory[Request],
     defaults: RequestParams,
     key: object,
@@ -121,7 +124,7 @@ def cas(
     return factory("cas", params, to_bytes(key, "key"), None if value is None else wire_value(value), None)
 
 
-def incr(
+def incr[Request: Operation](
     factory: OperationFactory[Request],
     defaults: RequestParams,
     key: object,
@@ -138,7 +141,7 @@ def incr(
     return factory("incr", params.with_fields(fields), to_bytes(key, "key"), None, None)
 
 
-def edit_members(
+def edit_members[Request: Operation](
     factory: OperationFactory[Request],
     defaults: RequestParams,
     action: str,
@@ -154,7 +157,7 @@ def edit_members(
     return factory("update", params.with_fields(((action, items),)), to_bytes(key, "key"), None, None)
 
 
-def set_fields(
+def set_fields[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, key: object, changes: object, options: CallerOptions
 ) -> Request:
     params = resolve_params(defaults, options, WRITE_OPTIONS, "set_fields") if options else defaults
@@ -167,7 +170,7 @@ def set_fields(
     return factory("update", params.with_fields((("fields", items),)), to_bytes(key, "key"), None, None)
 
 
-def read_part(
+def read_part[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, part: str, key: object, options: CallerOptions
 ) -> Request:
     """Build a read of a set or a map. ``part`` is ``members`` or ``fields``."""
@@ -175,7 +178,7 @@ def read_part(
     return factory(part, params, to_bytes(key, "key"), None, None)
 
 
-def touch(
+def touch[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, key: object, ttl_ms: object, options: CallerOptions
 ) -> Request:
     if type(ttl_ms) is not int:
@@ -186,7 +189,7 @@ def touch(
     return factory("touch", params, to_bytes(key, "key"), None, None)
 
 
-def txn(
+def txn[Request: Operation](
     factory: OperationFactory[Request],
     defaults: RequestParams,
     expect: Revisions | None,
@@ -284,7 +287,7 @@ def _unsigned(number: object, name: str) -> int:
     return number
 
 
-def puts(
+def puts[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, items: Items, options: CallerOptions
 ) -> list[Request]:
     _reject_string(items, "put", "a dict or a list of (key, value) pairs")
@@ -297,7 +300,7 @@ def puts(
     return [put(factory, params, item[0], item[1], item[2] if len(item) > 2 else None, {}) for item in item_list]
 
 
-def gets(
+def gets[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
     _reject_string(keys, "get", "a list of keys")
@@ -305,14 +308,14 @@ def gets(
     return [get(factory, params, key, {}) for key in keys]
 
 
-def deletes(
+def deletes[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, keys: Iterable[Text], options: CallerOptions
 ) -> list[Request]:
     _reject_string(keys, "delete", "a list of keys")
     return [delete(factory, defaults, key, None, options) for key in keys]
 
 
-def node_request(
+def node_request[Request: Operation](
     factory: OperationFactory[Request], defaults: RequestParams, kind: str, fields: Options, options: CallerOptions
 ) -> Request:
     """Build a request that has no key, such as ``ping``, ``hello``, ``topology`` or ``stats``."""

@@ -24,7 +24,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.member_id import MemberId
@@ -57,7 +57,7 @@ POLL_MARGIN_MS = 5000
 The timeout detects a machine that failed without closing the connection.
 """
 
-Steps = Generator[Sequence[Operation], Sequence[Outcome], None]
+Steps = Generator[Sequence[Operation], Sequence[Outcome]]
 """A generator that yields operations to run together and receives their outcomes."""
 Run = tuple[int, int, int, int]
 IsOlder = Callable[[bytes | None, bytes | None], bool]
@@ -112,14 +112,6 @@ def _value_count(reply: GetReply) -> int:
     return 1 if isinstance(reply, CollectionGet) else len(reply.values)
 
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Event = typing_extensions.TypeVar("Event", default=Change)
-else:
-    Event = TypeVar("Event")
-
-
 class Poller(Protocol):
     """The logic that polls one node. See :class:`NodeWatch`."""
 
@@ -128,7 +120,7 @@ class Poller(Protocol):
     def steps(self, beat_seconds: float) -> Steps: ...
 
 
-class Watch(Generic[Event]):
+class Watch[Event = Change]:
     """One call of ``watch``: its arguments and the changes that the caller has not read yet.
 
     The state machine adds changes, and the caller's iterator takes them. The iterator's methods need no lock.

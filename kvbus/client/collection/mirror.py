@@ -5,21 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from logging import getLogger
-from typing import TypeVar, cast
+from typing import cast
 
 from kvbus.client.api.watch import Change, Watch
 from kvbus.client.collection.keys import Key, is_internal
 from kvbus.client.collection.view import ChangeDecoder, skip_or_raise
 from kvbus.client.failures import InvalidValue, Siblings
 
-T = TypeVar("T")
 BEAT_SECONDS = 1.0
 """The heartbeat interval of a mirror's watch, which bounds the age of a mirror that is up to date."""
 _IMMUTABLE = frozenset({str, int, float, bool})
 _log = getLogger("kvbus.client")
 
 
-class MirrorState(Mapping[Key, T]):
+class MirrorState[T](Mapping[Key, T]):
     """A read-only mapping that receives the changes of a watch. Other threads may read it meanwhile."""
 
     _clock: Callable[[], float]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from logging import getLogger
 from operator import methodcaller
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from kvbus.client.api.feed import ChangeBatch
 from kvbus.client.api.options import TRANSACT_OPTIONS, RequestParams, resolve_params
@@ -19,21 +19,20 @@ from kvbus.client.values.json_codec import JsonCodec
 from kvbus.client.values.unknown_fields import StoredObject
 from kvbus.errors import BadRequest, Unsupported
 
-T = TypeVar("T")
 OnInvalid = Literal["raise", "skip"]
 # The keys are ``Key``. A mapping's key type is invariant, so that annotation would reject a ``dict[str, T]``.
-NewItems = Mapping[Any, T] | Iterable[tuple[Key, T]]
+type NewItems[T] = Mapping[Any, T] | Iterable[tuple[Key, T]]
 _log = getLogger("kvbus.client")
 
 
-class Item(NamedTuple, Generic[T]):
+class Item[T](NamedTuple):
     """A key of a collection and its value."""
 
     key: Key
     value: T
 
 
-class Entry(NamedTuple, Generic[T]):
+class Entry[T](NamedTuple):
     """A value of a collection with its revision and its TTL.
 
     Attributes:
@@ -47,7 +46,7 @@ class Entry(NamedTuple, Generic[T]):
     ttl_ms: int | None
 
 
-class Page(NamedTuple, Generic[T]):
+class Page[T](NamedTuple):
     """One page of a collection.
 
     Attributes:
@@ -61,7 +60,7 @@ class Page(NamedTuple, Generic[T]):
     degraded: bool
 
 
-class ItemChange(NamedTuple, Generic[T]):
+class ItemChange[T](NamedTuple):
     """The new state of a watched key, or a heartbeat.
 
     Attributes:
@@ -73,7 +72,7 @@ class ItemChange(NamedTuple, Generic[T]):
     value: T | None
 
 
-class View(Generic[T]):
+class View[T]:
     """Converts the keys and values of one collection."""
 
     def __init__(
@@ -162,7 +161,7 @@ class View(Generic[T]):
         return Entry(cast("T", self.decode(key, reply.values, reply.ctx)), reply.rev, ttl_ms)
 
 
-class ChangeDecoder(Generic[T]):
+class ChangeDecoder[T]:
     """Converts the changes of a watch or a feed on ``parts``."""
 
     def __init__(self, view: View[T], parts: tuple[Part, ...], on_invalid: OnInvalid) -> None:
@@ -203,7 +202,7 @@ def skip_or_raise(error: InvalidValue, skips: bool) -> None:
     _log.warning("skipped the key %r, which does not fit its collection; get() on it reports why", error.key)
 
 
-class Modifier(Generic[T]):
+class Modifier[T]:
     """The function that ``modify`` passes to the client. ``value`` is the latest result of ``change``."""
 
     value: T
@@ -217,7 +216,7 @@ class Modifier(Generic[T]):
         return self._view.codec.keep_unknown(self.value, self._view.encode(self._key, self.value), objects)
 
 
-class Popped(Generic[T]):
+class Popped[T]:
     """The function that ``pop`` passes to the client, so that a value that cannot be decoded is not deleted."""
 
     value: T | None
@@ -229,7 +228,7 @@ class Popped(Generic[T]):
         self.value = self._view.decode(self._key, [stored])
 
 
-class TransactionWrites(Generic[T]):
+class TransactionWrites[T]:
     """The writes of a collection inside ``transact``."""
 
     def __init__(self, view: View[T], transaction: Transaction | AsyncTransaction) -> None:

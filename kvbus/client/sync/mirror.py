@@ -7,16 +7,14 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from threading import Thread
 from time import monotonic
-from typing import Self, TypeVar
+from typing import Self
 
 from kvbus.client.collection.mirror import MirrorState
 from kvbus.client.collection.view import ChangeDecoder
 from kvbus.client.sync.watch import Changes
 
-T = TypeVar("T")
 
-
-class Mirror(MirrorState[T]):
+class Mirror[T](MirrorState[T]):
     """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
 
     Reading it sends no request, and decodes the value again, so the caller may change the result. While a partition is

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 from kvbus.client.api import procedures, requests
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, is_unreachable
@@ -42,8 +42,6 @@ from kvbus.client.sync.collection import Collection
 from kvbus.client.sync.lock import Lock, Semaphore
 from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.errors import ClientError, ConfigError
-
-T = TypeVar("T")
 
 
 class BlockingOperations(DefaultOptions, ABC):
@@ -300,7 +298,7 @@ class BlockingOperations(DefaultOptions, ABC):
         )
 
     @overload
-    def transact(
+    def transact[T](
         self,
         fn: Callable[[Transaction], T],
         *,
@@ -310,12 +308,12 @@ class BlockingOperations(DefaultOptions, ABC):
     ) -> T: ...
 
     @overload
-    def transact(
+    def transact[T](
         self, fn: Callable[[Transaction], T], *, id: Text, fence: Lock | None = None, **options: Unpack[TransactOptions]
     ) -> T | None: ...
 
     @overload
-    def transact(
+    def transact[T](
         self,
         fn: Callable[[Transaction], T],
         *,
@@ -326,7 +324,7 @@ class BlockingOperations(DefaultOptions, ABC):
         **options: Unpack[TransactOptions],
     ) -> T: ...
 
-    def transact(
+    def transact[T](
         self,
         fn: Callable[[Transaction], T],
         *,
@@ -583,7 +581,7 @@ class BlockingOperations(DefaultOptions, ABC):
         return self._perform(procedures.touch(self._caller, key, ttl_ms, options))
 
     @overload
-    def collection(
+    def collection[T](
         self,
         prefix: str,
         value_type: type[T],
@@ -890,7 +888,7 @@ class BlockingOperations(DefaultOptions, ABC):
                 f"a simulated Client has no {feature}; use AsyncClient, or run pytest with --kvbus-mode real"
             )
 
-    def _perform(self, procedure: Procedure[T], result: object = None) -> T:
+    def _perform[T](self, procedure: Procedure[T], result: object = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
         while True:
             try:

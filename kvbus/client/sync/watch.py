@@ -6,10 +6,10 @@ from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import NoReturn, Self
 
-from kvbus.client.api.watch import Event, Watch
+from kvbus.client.api.watch import Change, Watch
 
 
-class Changes(Generator[Event, None, None]):
+class Changes[Event = Change](Generator[Event]):
     """The changes of one watch or feed, which stops when you close this iterator or drop the last reference to it.
 
     The iterator is also a context manager, which closes it on exit.

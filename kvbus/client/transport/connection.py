@@ -116,7 +116,7 @@ class DealerConnection:
             credentials.apply_to(socket)
             self.monitor = socket.get_monitor_socket(zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILURES)
             socket.connect(endpoint)
-        except (zmq.ZMQError, ConfigError):
+        except zmq.ZMQError, ConfigError:
             socket.close(0)
             raise
 

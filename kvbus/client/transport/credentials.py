@@ -117,6 +117,6 @@ def _mechanism(endpoint: str) -> str:
             connection.sendall(_GREETING)
             while len(greeting) < _MECHANISM_ENDS and (part := connection.recv(_MECHANISM_ENDS)):
                 greeting += part
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
     return greeting[_MECHANISM_AT:_MECHANISM_ENDS].rstrip(b"\0").decode(errors="replace")

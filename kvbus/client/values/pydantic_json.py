@@ -5,14 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvbus.client.values.comparison import Comparison, Difference
 from kvbus.client.values.init_false import restore_fields
 from kvbus.client.values.iterators import converters_with_lists, read_iterators
 from kvbus.client.values.schema import Schema
-
-T = TypeVar("T")
 
 
 class PydanticJson:
@@ -43,7 +41,7 @@ class PydanticJson:
         """Raise pydantic's own error if the type refers to a class that is not defined."""
         dict(self._adapter.core_schema)
 
-    def prepare(self, value: T) -> T:
+    def prepare[T](self, value: T) -> T:
         """Return the value in a form that a dump does not use up."""
         return cast("T", read_iterators(self.schema, value)) if self.schema.has_iterable else value
 

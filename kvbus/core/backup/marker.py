@@ -41,5 +41,5 @@ class Marker(NamedTuple):
         try:
             fields = json.loads(value)
             return cls(fields["backup"], fields["keyspaces"], bytes.fromhex(fields["prefix"]), "merge" in fields)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from typing import TypeVar
 
 from kvbus.core.request import Call, ClientIdentity, ClientOrigin
 
@@ -17,7 +16,6 @@ MAX_SAMPLE_SECONDS = 300
 REPORTED_RANKS = 100
 """The number of keys or clients that a node reports for each ranking."""
 _MAX_COUNTERS, _KEPT_COUNTERS = 8192, 512
-_Name = TypeVar("_Name", bound=Hashable)
 
 KeyName = tuple[str, bytes]
 """A keyspace and a key."""
@@ -76,5 +74,5 @@ def _sizes(call: Call, size_bytes: int) -> list[int]:
     return [size + rest for size in sizes]
 
 
-def _only(counts: Counter[_Name], names: Sequence[_Name]) -> Counter[_Name]:
+def _only[Name: Hashable](counts: Counter[Name], names: Sequence[Name]) -> Counter[Name]:
     return Counter({name: counts[name] for name in names})

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import TypeVar
 
 from kvbus.core.health.signals import PROBATION_SECONDS, RECOVERED_SECONDS
 
@@ -19,9 +18,6 @@ _MAX_FAILURES, _MAX_FACTOR = 4, 6
 _FORGET_SECONDS = 300.0
 """One failure is forgotten for each such period that a member works after its probation."""
 _REPEATED_FAILURES = 3
-
-_Node = TypeVar("_Node")
-_Severity = TypeVar("_Severity", float, tuple[float, ...])
 
 
 @dataclass(slots=True)
@@ -64,7 +60,9 @@ class Probation:
         return now < self.until and self.failures >= _REPEATED_FAILURES
 
 
-def capped(suspects: Mapping[_Node, _Severity], node_count: int) -> list[_Node]:
+def capped[Node, Severity: (float, tuple[float, ...])](
+    suspects: Mapping[Node, Severity], node_count: int
+) -> list[Node]:
     """Return the suspects to avoid, which are those with the highest values.
 
     Past faults count against at most half of the nodes, because the others could not carry the load. Source: Envoy's

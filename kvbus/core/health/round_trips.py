@@ -8,34 +8,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Generic, TypeVar
 
 from kvbus.core.health.signals import LAG_FACTOR, LAG_SECONDS
 
-_Node = TypeVar("_Node")
 
-
-class RoundTrips(Generic[_Node]):
+class RoundTrips[Node]:
     """The latest and the shortest round trip to each node, in seconds. ``dc_of`` returns a node's data centre."""
 
-    def __init__(self, dc_of: Callable[[_Node], object]) -> None:
+    def __init__(self, dc_of: Callable[[Node], object]) -> None:
         self._dc_of = dc_of
-        self._latest: dict[_Node, float] = {}
-        self._shortest: dict[_Node, float] = {}
+        self._latest: dict[Node, float] = {}
+        self._shortest: dict[Node, float] = {}
 
-    def record(self, node: _Node, seconds: float) -> None:
+    def record(self, node: Node, seconds: float) -> None:
         self._latest[node], self._shortest[node] = seconds, min(seconds, self._shortest.get(node, inf))
 
-    def forget(self, node: _Node) -> None:
+    def forget(self, node: Node) -> None:
         """Record that the connection to ``node`` has ended."""
         self._latest.pop(node, None)
         self._shortest.pop(node, None)
 
-    def latest(self, node: _Node) -> float:
+    def latest(self, node: Node) -> float:
         """Return the latest round trip to ``node``, or 0 if there is none."""
         return self._latest.get(node, 0.0)
 
-    def lags(self, node: _Node, seconds: float | None = None) -> bool:
+    def lags(self, node: Node, seconds: float | None = None) -> bool:
         """Return whether a round trip of ``seconds``, by default the latest one, is far too long for ``node``.
 
         The distance of a data centre is the shortest round trip to any of its nodes. A node without neighbours is

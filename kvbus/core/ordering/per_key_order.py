@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterator, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 CHECK = "check"
 """The kind of a transaction on a key that it only names in a condition, such as the key of a fence."""
@@ -17,10 +17,7 @@ class _HasKind(Protocol):
     kind: str
 
 
-Item = TypeVar("Item", bound=_HasKind)
-
-
-class KeyOrder(Generic[Item]):
+class KeyOrder[Item: _HasKind]:
     """One client's in-flight and waiting operations in one keyspace.
 
     ``open`` maps each key with an operation in flight to the kind of that operation. Gets of the same key run

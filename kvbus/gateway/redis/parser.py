@@ -113,7 +113,7 @@ class RequestParser:
                 request: list[bytes] | Literal[False] = reader.gets()
                 # Joining is the quickest check that all items are strings.
                 size = self._fed if request is False else len(b"".join(request))
-            except (hiredis.ProtocolError, TypeError, ValueError):
+            except hiredis.ProtocolError, TypeError, ValueError:
                 raise ProtocolError("a request must be an array of bulk strings") from None
             if request is not False:
                 if reader.has_data():

@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from functools import cached_property
 from random import Random
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES, MAX_COLLECTION_BYTES
@@ -18,7 +18,7 @@ MAX_KEY_BYTES = 1024
 MAX_TTL_MS = 1 << 46
 _MAX_STEP = (1 << 63) - 1
 """The largest amount by which a node changes a counter in either direction. Redis also accepts -2**63."""
-Value: TypeAlias = bytes | AbstractSet[bytes] | Mapping[bytes, bytes] | None
+type Value = bytes | AbstractSet[bytes] | Mapping[bytes, bytes] | None
 """A string, a set, a hash, or None for a key that does not exist."""
 
 
@@ -128,7 +128,7 @@ class Edit(NamedTuple):
     items: dict[bytes, bytes | None]
 
 
-Update: TypeAlias = Put | Touch | Increment | Edit
+type Update = Put | Touch | Increment | Edit
 
 
 @dataclass(slots=True)

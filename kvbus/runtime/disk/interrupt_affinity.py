@@ -38,7 +38,7 @@ def disk_cpus(folder: str, system: Path = Path("/")) -> set[int]:
         busy = [irq for irq, count in counts.items() if count * _RARE_DIVISOR > max(counts.values())]
         lists = [(system / "proc/irq" / irq / "effective_affinity_list").read_text() for irq in busy]
         return {number for cpu_list in lists for number in _parse_cpu_list(cpu_list)}
-    except (StopIteration, OSError, ValueError):
+    except StopIteration, OSError, ValueError:
         return set()
 
 

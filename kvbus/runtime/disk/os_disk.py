@@ -1,7 +1,6 @@
 """The real file system behind the interfaces in :mod:`kvbus.ports.disk`: a data directory that one process locks."""
 
-from __future__ import annotations
-
+import builtins
 import fcntl
 import os
 from collections.abc import Callable, Generator, Mapping
@@ -60,7 +59,7 @@ class OsFolder:
             return None
         return usage.f_bavail * usage.f_frsize if usage.f_blocks else None
 
-    def list(self, folder: str = "") -> list[str]:
+    def list(self, folder: str = "") -> builtins.list[str]:
         try:
             with os.scandir(self._path(folder)) as entries:
                 names = sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))

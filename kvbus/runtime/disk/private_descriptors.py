@@ -10,10 +10,6 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar, TypeVarTuple
-
-Arguments = TypeVarTuple("Arguments")
-Result = TypeVar("Result")
 
 _AFTER_STANDARD_STREAMS = 3
 _LAST_DESCRIPTOR = 2**32 - 1
@@ -30,7 +26,7 @@ class PrivateDescriptorThread:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "separate-files", initializer=_unshare_descriptor_table)
 
-    def run(self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    def run[*Arguments, Result](self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
         """Call ``work`` in the thread, and return its result or raise its exception.
 
         Descriptors that ``work`` opens are valid only in that thread.

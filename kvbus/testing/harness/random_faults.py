@@ -10,7 +10,7 @@ from kvbus.core.operations import DIRECT_GET, KIND_OF, WRITES
 from kvbus.testing.harness.journal import FAULT, Journal
 from kvbus.wire.cbor import decode_map
 
-Script = Generator[float, None, None]
+Script = Generator[float]
 """A generator that starts and ends faults, and yields the seconds to wait between its steps."""
 Inject = Callable[[str, str], Script]
 """Returns the script of one fault, given its kind and its node."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack, cast
+from typing import Any, Self, Unpack, cast
 
 from kvbus.client.api.options import CasOptions, ReadOptions, WriteOptions
 from kvbus.client.api.requests import Text
@@ -15,7 +15,6 @@ from kvbus.testing.history import Kind, Outcome
 from kvbus.testing.recorder import Recorder
 
 _SEPARATOR = b"\x1f"
-R = TypeVar("R", GetReply, PutReply)
 
 
 class RecordingClient:
@@ -160,7 +159,7 @@ class RecordingClient:
     def _begin(self, kind: Kind, key: Text, **request: Any) -> int:
         return self._recorder.begin(self._clock(), self._number, kind, _text(key), node=self._node, **request)
 
-    def _call_and_record(
+    def _call_and_record[R: (GetReply, PutReply)](
         self, operation: int, call: Callable[[], R], found: Callable[[R], Sequence[bytes]] | None = None
     ) -> R:
         try:

@@ -7,8 +7,6 @@ async-solipsism jump straight to the loop's next timer, so a simulated reply cou
 The loop keeps its first-in, first-out order of callbacks, because correct programs rely on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -96,7 +94,7 @@ class VirtualTime:
 
         try:
             asyncio.run_coroutine_threadsafe(run_in_loop(), loops[0]).result(_BLOCKED_LOOP_SECONDS)
-        except (TimeoutError, CancelledError):
+        except TimeoutError, CancelledError:
             run_the_rest()
 
     @property
@@ -168,9 +166,8 @@ def offer_to_loops(find_clock: Callable[[], VirtualTime | None]) -> Generator[No
 def selector_loops_by_default() -> AbstractContextManager[object]:
     """Make new event loops selector loops during a block, because the default loop of Windows cannot be simulated."""
     # Python 3.14 has deprecated the public way to reach the policy, which pytest-asyncio and anyio still go through.
-    names = vars(asyncio.events)
-    find_policy = names.get("_get_event_loop_policy") or names["get_event_loop_policy"]
-    return patch.object(type(find_policy()), "_loop_factory", asyncio.SelectorEventLoop)
+    policy = vars(asyncio.events)["_get_event_loop_policy"]()
+    return patch.object(type(policy), "_loop_factory", asyncio.SelectorEventLoop)
 
 
 @cache

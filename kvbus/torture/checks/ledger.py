@@ -6,13 +6,12 @@ The set checker cannot do this, because its history records only single elements
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 from kvbus.testing.verdict import Verdict
 
 _MAX_DETAILS = 5
 
-Entries: TypeAlias = dict[str, dict[str, None]]
+type Entries = dict[str, dict[str, None]]
 """For each key, an insertion-ordered set of strings."""
 
 

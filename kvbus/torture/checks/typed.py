@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from kvbus.testing.history import Outcome
 from kvbus.testing.verdict import Verdict
@@ -21,7 +21,7 @@ DIGITS = 30
 _MAX_DETAILS = 5
 _STORING = ("incr", "add", "set")
 
-Kind: TypeAlias = Literal["incr", "add", "set", "remove", "delete", "read"]
+type Kind = Literal["incr", "add", "set", "remove", "delete", "read"]
 
 
 @dataclass(slots=True, kw_only=True)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import TypeAlias, cast
+from typing import cast
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.replies import GetReply, Outcome, PutReply
 from kvbus.sim.client import ClientShell
 from kvbus.sim.timeline import Timeline
 
-Step: TypeAlias = "float | Operation | list[Operation] | Script"
-Script: TypeAlias = Generator[Step, "Outcome | None", None]
-Reading: TypeAlias = Generator[Step, "Outcome | None", GetReply | None]
-Writing: TypeAlias = Generator[Step, "Outcome | None", PutReply | None]
+type Step = float | Operation | list[Operation] | Script
+type Script = Generator[Step, Outcome | None]
+type Reading = Generator[Step, Outcome | None, GetReply | None]
+type Writing = Generator[Step, Outcome | None, PutReply | None]
 
 
 class ScriptOperation(Operation):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from struct import Struct
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, cast
 
 from kvbus.errors import ClientError, PeerProtocolError, error_from_map
 from kvbus.wire.cbor import CborError, decode_map, dumps
@@ -62,13 +62,13 @@ BATCH_COUNTER_BITS = 38
 MAX_SCAN_PARTITIONS = 64
 """The maximum number of partitions that a scan reads in one step. The node serves no other requests meanwhile."""
 
-Success: TypeAlias = tuple[int, list[bytes]]
+type Success = tuple[int, list[bytes]]
 """The result of an operation: a revision and a list of values.
 
 In the result of a scan, the number is not a revision. It counts the partitions that the scan has read to their end.
 """
 
-OperationResult: TypeAlias = Success | ClientError
+type OperationResult = Success | ClientError
 
 
 class NotLeader(NamedTuple):

@@ -58,7 +58,7 @@ def create_segment(
 
 
 @contextmanager
-def _removed_on_error(disk: Disk, header: SegmentHeader, file: AppendFile) -> Generator[None, None, None]:
+def _removed_on_error(disk: Disk, header: SegmentHeader, file: AppendFile) -> Generator[None]:
     try:
         yield
     except OSError:

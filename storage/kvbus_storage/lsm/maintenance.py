@@ -35,7 +35,7 @@ from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.disk import Disk
 from kvbus.ports.engine import Pairs, RecordTimes
 from kvbus.ports.loading_engine import Batch, Loaded
-from kvbus.ports.worker import Argument, Result, Worker, keep_on
+from kvbus.ports.worker import Worker, keep_on
 from kvbus_storage.disk_space import is_out_of_space
 from kvbus_storage.log.commit_log import CommitLog
 from kvbus_storage.log.format import segment_name
@@ -572,7 +572,7 @@ class Maintenance:
             times=dict(self.record_times),
         )
 
-    def _submit(
+    def _submit[Argument, Result](
         self, job: Callable[[Argument], Result], task: Argument, done: Callable[[Result | Exception], None]
     ) -> None:
         assert not self._installer.is_busy, "the worker runs one job at a time"
@@ -581,7 +581,7 @@ class Maintenance:
         self._worker.submit(job, task, partial(self._on_job_done, done))
         self._installer.is_busy = True
 
-    def _on_job_done(self, done: Callable[[Result | Exception], None], outcome: Result | Exception) -> None:
+    def _on_job_done[Result](self, done: Callable[[Result | Exception], None], outcome: Result | Exception) -> None:
         if self.begin_commit is None or not self._log.running:
             done(outcome)
         else:

@@ -91,7 +91,7 @@ def sweep(task: SweepTask) -> bool:
 def _make_spare(disk: Disk, name: str, segment: int, size_bytes: int) -> bool:
     try:
         disk.blank(name, segment_name(segment), size_bytes=size_bytes)
-    except (FileExistsError, FileNotFoundError):
+    except FileExistsError, FileNotFoundError:
         # Recycling is no longer possible, which is harmless. Either the segment has been started in the meantime, or an
         # interrupted attempt has already renamed the file.
         pass

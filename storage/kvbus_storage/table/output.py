@@ -59,7 +59,7 @@ def write_tables(disk: Disk, chunks: Iterable[Chunk], plan: OutputPlan) -> list[
         output.finish_table()
         if output.tables:
             disk.sync_folder()
-    except (OSError, CorruptionError):
+    except OSError, CorruptionError:
         output.remove_output()
         raise
     finally:

@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterator
 from copy import copy
 from functools import partial
-from typing import TypeVar
 
 from kvbus.core.backup.advice import RECOVERY_ADVICE
 from kvbus.core.keyspace import AFTER_KEYS
@@ -51,8 +50,6 @@ _WINDOW_BLOCKS, _WINDOW_BYTES = 32, 128 << 10
 _SEPARATOR_BYTES = 80
 """The approximate memory usage of one index entry: a short bytes object, two pointers and an offset."""
 _WITHOUT_TIME_INDEX = "a table is searched without its time index until it is compacted; no data is lost: %s"
-
-Part = TypeVar("Part")
 
 
 class Table:
@@ -475,7 +472,9 @@ def _decoded(stored: bytes, name: str, offset: int) -> DataBlock:
         raise CorruptionError(f"the block {error}", name, offset) from error
 
 
-def _read_part(file: ReadFile, begin: int, end: int, name: str, noun: str, decode: Callable[[bytes], Part]) -> Part:
+def _read_part[Part](
+    file: ReadFile, begin: int, end: int, name: str, noun: str, decode: Callable[[bytes], Part]
+) -> Part:
     try:
         return decode(decode_stored(file.read(begin, end - begin)))
     except ValueError as error:

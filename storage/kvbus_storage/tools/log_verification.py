@@ -95,7 +95,7 @@ class LogVerifier:
     def _header(self, number: int) -> SegmentHeader | None:
         try:
             return decode_header(self._folder.read(segment_name(number), 0, HEADER_BYTES))
-        except (FormatError, VersionError, CorruptionError, OSError):
+        except FormatError, VersionError, CorruptionError, OSError:
             # The error appears in the report for that segment.
             return None
 
@@ -110,7 +110,7 @@ class LogVerifier:
             except FormatError:
                 return is_zero(file, HEADER_BYTES)
             return False
-        except (VersionError, CorruptionError, OSError):
+        except VersionError, CorruptionError, OSError:
             return False
         finally:
             file.close()

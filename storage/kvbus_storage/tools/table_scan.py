@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from math import exp
 from struct import error as struct_error
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvbus.core.keyspace import engine_key_text
 from kvbus.errors import CorruptionError
@@ -36,8 +36,6 @@ from kvbus_storage.tombstone import TOMBSTONE
 
 _KEY_CHARACTERS = 40
 _COMPRESSION_NAMES = {kind.value: kind.name.lower() for kind in StoredAs}
-
-Part = TypeVar("Part")
 
 
 class Block(NamedTuple):
@@ -150,7 +148,7 @@ class TableScan:
             self._at_footer("the footer's offsets are not in order")
         return fits
 
-    def _part(self, begin: int, end: int, noun: str, decode: Callable[[bytes], Part]) -> Part | None:
+    def _part[Part](self, begin: int, end: int, noun: str, decode: Callable[[bytes], Part]) -> Part | None:
         try:
             return decode(decode_stored(self._read(begin, end)))
         except ValueError as error:

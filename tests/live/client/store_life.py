@@ -194,7 +194,7 @@ def main(first: int, last: int) -> int:
         with TemporaryDirectory(prefix="kvbus-life-") as folder:
             try:
                 Life(Path(folder).resolve(), seed).run()
-            except (AssertionError, OSError):
+            except AssertionError, OSError:
                 failures += 1
                 print(f"seed {seed} failed: {traceback.format_exc()}", flush=True)
             else:

@@ -1,6 +1,7 @@
 #!/bin/sh
-# python3 -m venv FOLDER
+# python3 -m venv --clear FOLDER
 set -eu
-test "$1 $2" = "-m venv"
-mkdir -p "$3/bin"
-cp "$TOOLS/pip.sh" "$3/bin/pip"
+test "$1 $2 $3" = "-m venv --clear"
+rm -rf "$4"
+mkdir -p "$4/bin"
+cp "$TOOLS/pip.sh" "$4/bin/pip"

@@ -12,6 +12,8 @@ ln -s "$TOOLS/python3.sh" "$STAGE/there/python3"
 printf '#!/bin/sh\nexec "$PYTHON" "$TOOLS/systemctl.py" "$@"\n' > "$STAGE/there/systemctl"
 chmod +x "$STAGE/there/systemctl"
 
+python_home=$("$PYTHON" -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
+
 ip link set lo up
 ip link add machines type bridge
 ip address add 10.0.0.254/24 dev machines
@@ -20,8 +22,10 @@ for number in 1 2 3 4; do
   own=$STAGE/own-$number
   mkdir -p "$own/opt" "$own/var/lib"
   cp -a /etc "$own/etc"
+  # The machine's own /opt would hide a Python that is installed there.
+  if [[ $python_home == /opt/* ]]; then mount --bind --mkdir "$python_home" "$own$python_home"; fi
   unshare --net --mount sh -ec "
-    for each in etc opt var/lib; do mount --bind $own/\$each /\$each; done
+    for each in etc opt var/lib; do mount --rbind $own/\$each /\$each; done
     touch $own/is-up
     exec sleep infinity" &
   until [ -e "$own/is-up" ]; do sleep 0.02; done

@@ -11,7 +11,7 @@ from fractions import Fraction
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -28,7 +28,6 @@ from pydantic import (
     create_model,
     model_validator,
 )
-from typing_extensions import TypedDict
 
 MOMENT = datetime(2030, 1, 2, 3, 4, 5, 678901, UTC)
 

@@ -31,7 +31,7 @@ def test_emptied_node_never_reports_keys_as_absent_and_is_rebuilt_soon(name: str
                 for key in KEYS[ticks % 7 :: 29]:
                     try:
                         assert asked.get(key).values == [value_of(key)]
-                    except (ShuttingDown, NoQuorum):
+                    except ShuttingDown, NoQuorum:
                         assert asked is client
             world.timeline.run(0.01)
         assert 0 < ticks < 300

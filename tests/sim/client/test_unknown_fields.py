@@ -4,12 +4,11 @@ import json
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import count
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
 from pydantic import AfterValidator, AliasPath, BaseModel, Field, RootModel, computed_field, model_validator
-from typing_extensions import TypedDict
 
 from kvbus import InvalidValue
 

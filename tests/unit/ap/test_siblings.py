@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import pytest
 from hypothesis import given, settings
@@ -19,8 +18,8 @@ from tests.unit.ap.versions import CAP, context_of, copy_of, put
 NOW_MS = 1_000
 SX, SY, SZ = 1, 2, 3
 
-NaiveRecord: TypeAlias = dict[Dot, tuple[frozenset[Dot], bytes | None]]
-Step: TypeAlias = tuple[str, int, int]
+type NaiveRecord = dict[Dot, tuple[frozenset[Dot], bytes | None]]
+type Step = tuple[str, int, int]
 
 KINDS = [
     "blind put",

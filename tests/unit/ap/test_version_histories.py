@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from random import Random
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import pytest
 
@@ -29,8 +29,8 @@ REPLICAS = range(3)
 CLIENTS = range(3)
 CAP = 100
 
-Restart: TypeAlias = Callable[[EpochLease], None]
-Reply: TypeAlias = Callable[[bytes, bytes], bytes]
+type Restart = Callable[[EpochLease], None]
+type Reply = Callable[[bytes, bytes], bytes]
 """Computes the context that the client receives from the reply's context and the record."""
 
 

@@ -65,7 +65,7 @@ class Colour(StrEnum):
 
 def sample(
     text: str = "default",
-    number: Annotated[int | None, typer.Option(min=1, max=255)] = None,
+    number: Annotated[int | None, typer.Option(ge=1, le=255)] = None,
     any_number: int = -1,
     colour: Colour = Colour.RED,
     path: Path | None = None,

@@ -14,7 +14,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import product
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import pydantic
@@ -39,12 +39,10 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
-from typing_extensions import TypedDict
 
 from kvbus import InvalidValue
 from kvbus.client.values.json_codec import JsonCodec
 
-T = TypeVar("T")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
@@ -137,7 +135,7 @@ class Session(BaseModel, extra="allow"):
         return object()
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     content: T
 
 
@@ -150,7 +148,7 @@ class Pen(BaseModel, use_enum_values=True):
 
 
 class Tree(BaseModel):
-    children: list["Tree"] = []
+    children: list[Tree] = []
 
 
 class Row(TypedDict):
@@ -593,7 +591,7 @@ def test_json_of_other_programs_and_earlier_releases_still_loads():
 
 def test_a_type_may_refer_to_a_class_that_is_defined_later():
     class Parent(BaseModel):
-        child: "Child"
+        child: Child
 
     codec = JsonCodec(Parent)
 

@@ -1,7 +1,5 @@
 """The future that an operation returns works with asyncio's functions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 
@@ -21,9 +19,8 @@ def run_uvloop(work: Coroutine[object, object, None]) -> None:
 
 
 def run_eagerly(work: Coroutine[object, object, None]) -> None:
-    """Run with eager tasks if Python supports them (3.12 and later)."""
     with asyncio.Runner() as runner:
-        runner.get_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+        runner.get_loop().set_task_factory(asyncio.eager_task_factory)
         runner.run(work)
 
 

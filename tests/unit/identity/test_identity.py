@@ -125,7 +125,7 @@ def test_bit_flip_in_the_identity_file_is_detected_or_harmless() -> None:
         disk.replace("node.json", bytes(changed))
         try:
             assert identity_on(disk).start("demo", "n1", "three", NOW_MS) == expected
-        except (ConfigError, CorruptionError):
+        except ConfigError, CorruptionError:
             refused += 1
     # The remaining flips affect white space or the name of the checksum field.
     assert refused > 6 * len(data)

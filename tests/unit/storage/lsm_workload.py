@@ -12,7 +12,6 @@ from functools import partial
 from random import Random
 
 from kvbus.errors import ReadOnly, WorkerDied
-from kvbus.ports.worker import Argument, Result
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine, open_lsm
 from kvbus_storage.log.format import segment_number
@@ -58,7 +57,7 @@ class LateWorker(HandWorker):
         self.results: list[Callable[[], object]] = []
         self._tellers: list[Callable[[Exception], object]] = []
 
-    def submit(
+    def submit[Argument, Result](
         self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
     ) -> None:
         def keep(outcome: Result | Exception) -> None:

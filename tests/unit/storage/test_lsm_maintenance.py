@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from kvbus.errors import ShuttingDown
-from kvbus.ports.worker import Argument, Result
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import LsmEngine, open_lsm
 from kvbus_storage.log.format import segment_number
@@ -268,7 +267,7 @@ def test_job_that_the_worker_rejects_is_resubmitted() -> None:
     class Refusing(LateWorker):
         refuses = True
 
-        def submit(
+        def submit[Argument, Result](
             self, job: Callable[[Argument], Result], argument: Argument, done: Callable[[Result | Exception], object]
         ) -> None:
             if self.refuses:

@@ -1,10 +1,7 @@
 """The input files of ``kvbus load``: formats, encodings and errors."""
 
-from __future__ import annotations
-
 import gzip
 import json
-import sys
 from contextlib import suppress
 from io import BufferedReader, BytesIO
 
@@ -213,7 +210,7 @@ def test_deep_value_is_a_problem_of_its_line(template, depth):
     content = template.replace("VALUE", value.replace('"', '""') if template[0] == "k" else value).encode()
     found = entries(opened_text(BufferedReader(BytesIO(content))))
     problems = [entry for _, entry in found if isinstance(entry, BadRecord)]
-    assert len(problems) == 1 or (depth == 400 and sys.version_info >= (3, 12))
+    assert len(problems) == 1 or depth == 400
 
 
 @pytest.mark.timeout(30)

@@ -44,30 +44,34 @@ from kvbus.system.shell_quoting import shell_word
 
 def init(
     folder: Annotated[
-        Path, typer.Option("--dir", help="Output directory. Its name becomes the cluster's name.", show_default=False)
+        Path,
+        typer.Option("--dir", description="Output directory. Its name becomes the cluster's name.", show_default=False),
     ],
     members: Annotated[
         str | None,
         typer.Option(
             metavar="NAME=ADDRESS,…",
-            help="Name and address of each machine. Use NAME@DC=ADDRESS to set a data centre.",
+            description="Name and address of each machine. Use NAME@DC=ADDRESS to set a data centre.",
             show_default=False,
         ),
     ] = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="Disable encryption and authentication.")] = False,
+    insecure: Annotated[bool, typer.Option("--insecure", description="Disable encryption and authentication.")] = False,
     expect_nodes: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, max=1000, help="Choose partitions and Raft groups for a cluster that grows to N nodes."
+            metavar="N",
+            ge=1,
+            le=1000,
+            description="Choose partitions and Raft groups for a cluster that grows to N nodes.",
         ),
     ] = None,
     nodes_per_machine: Annotated[
         int | None,
         typer.Option(
             metavar="N",
-            min=1,
-            max=64,
-            help="Run N nodes on each machine to use more cores. "
+            ge=1,
+            le=64,
+            description="Run N nodes on each machine to use more cores. "
             "Each machine is treated as a rack, so replicas are spread over different machines.",
         ),
     ] = None,
@@ -75,27 +79,27 @@ def init(
         bool,
         typer.Option(
             "--monitoring",
-            help="Write only the Prometheus and Grafana files, for the nodes in the directory. "
+            description="Write only the Prometheus and Grafana files, for the nodes in the directory. "
             "With --members, they are always written.",
         ),
     ] = False,
     targets: Annotated[
         bool,
         typer.Option(
-            "--targets", help="Rewrite only Prometheus's targets, after you have removed a machine's directory."
+            "--targets", description="Rewrite only Prometheus's targets, after you have removed a machine's directory."
         ),
     ] = False,
     kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="Write Kubernetes manifests instead of files for machines.")
+        bool, typer.Option("--kubernetes", description="Write Kubernetes manifests instead of files for machines.")
     ] = False,
     image: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The container image that the Kubernetes manifests run.")
+        str | None, typer.Option(metavar="NAME", description="The container image that the Kubernetes manifests run.")
     ] = None,
     backup_to: Annotated[
         str | None,
         typer.Option(
             metavar="LOCATION",
-            help="Schedule nightly backups to an absolute path or to s3://BUCKET/PREFIX, "
+            description="Schedule nightly backups to an absolute path or to s3://BUCKET/PREFIX, "
             "with a systemd timer on the first machine or with a Kubernetes CronJob.",
         ),
     ] = None,

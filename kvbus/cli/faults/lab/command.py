@@ -33,7 +33,7 @@ class _LabOptions(NamedTuple):
 @app.callback()
 def lab(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option(min=MIN_NODES, max=MAX_NODES, help="The number of nodes.")] = MIN_NODES,
+    nodes: Annotated[int, typer.Option(ge=MIN_NODES, le=MAX_NODES, description="The number of nodes.")] = MIN_NODES,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Test real network partitions, with each node in its own network namespace. Needs Linux and root.
@@ -55,7 +55,9 @@ def lab(
 @app.command("--run", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
 def run(
     context: typer.Context,
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND", help="A program and its arguments, after --.")],
+    command: Annotated[
+        list[str], typer.Argument(metavar="COMMAND", description="A program and its arguments, after --.")
+    ],
 ) -> None:
     """Run your own command in the lab.
 
@@ -67,7 +69,7 @@ def run(
 @app.command()
 def cut(
     sides: Annotated[
-        str, typer.Argument(metavar="SIDES", help='The sides ("n1 | n2,n3") or one direction ("n1 -> n2").')
+        str, typer.Argument(metavar="SIDES", description='The sides ("n1 | n2,n3") or one direction ("n1 -> n2").')
     ],
     output: OutputOption = Output.TABLE,
 ) -> None:

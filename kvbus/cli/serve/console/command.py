@@ -24,10 +24,10 @@ _TOKEN_BYTES = 24
 
 def ui(
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Address to serve the console at.")
+        str, typer.Option(metavar="HOST:PORT", description="Address to serve the console at.")
     ] = "127.0.0.1:7480",
     insecure: Annotated[
-        bool, typer.Option("--insecure", help="Allow a non-loopback address, although traffic is not encrypted.")
+        bool, typer.Option("--insecure", description="Allow a non-loopback address, although traffic is not encrypted.")
     ] = False,
     cluster: ClusterOptions = FROM_ENVIRONMENT,
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from kvbus.client.api import failover
 from kvbus.client.api.failover import TEMPORARY, Schedule, Steps, combined
@@ -13,11 +12,8 @@ from kvbus.errors import ClientError, QuotaExceeded, TooLarge, Unauthorized, Wro
 from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.replies import RedisError, wrong_type
 
-T = TypeVar("T")
-Item = TypeVar("Item")
 
-
-async def retry_each(
+async def retry_each[Item, T](
     clock: Clock,
     send: Callable[[list[Item], int], Awaitable[Sequence[T | ClientError]]],
     items: Sequence[Item],
@@ -39,13 +35,13 @@ async def retry_each(
     return outcomes
 
 
-async def retry(clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
+async def retry[T](clock: Clock, send: Callable[[int], Awaitable[T]], deadline: float, *, is_repeatable: bool) -> T:
     """Send a single request until it has a final outcome, and raise its error."""
     result: T = await perform(failover.repeat(send, Schedule(clock.monotonic, deadline, is_repeatable=is_repeatable)))
     return result
 
 
-async def perform(steps: Steps[Awaitable[object], T | ClientError]) -> T:
+async def perform[T](steps: Steps[Awaitable[object], T | ClientError]) -> T:
     """Await the attempts and pauses of a function in :mod:`kvbus.client.api.failover`, and raise its error."""
     outcome: object = None
     while True:

@@ -40,7 +40,7 @@ def restrict_process() -> None:
         limit = limit if current == resource.RLIM_INFINITY else min(limit, current)
         try:
             resource.setrlimit(kind, (limit, limit))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             # macOS rejects a limit on the address space. Lua's own memory limit still applies.
             if kind != resource.RLIMIT_AS:
                 raise

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Generator
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvbus.core.flow_control.storage_budget import POLL_SECONDS
 from kvbus.core.links import Links
@@ -50,7 +50,7 @@ class PeerRequest(NamedTuple):
     flags: int = 0
 
 
-Work: TypeAlias = Generator[PeerRequest | None, bytes, bytes]
+type Work = Generator[PeerRequest | None, bytes, bytes]
 NEXT_STEP = PeerRequest(-1, 0, b"", waits=False)
 """A task yields this instead of None while it polls for a condition that cannot change during the current step."""
 POLL = PeerRequest(-1, 1, b"", waits=False)
@@ -324,9 +324,7 @@ class BackgroundTasks:
         )
 
 
-def redirect_to(
-    peer: NodeIndex, step: Generator[PeerRequest | None, bytes, None]
-) -> Generator[PeerRequest | None, bytes, None]:
+def redirect_to(peer: NodeIndex, step: Generator[PeerRequest | None, bytes]) -> Generator[PeerRequest | None, bytes]:
     """Run ``step`` and send its requests to ``peer`` instead of the task's own peer."""
     resume: Callable[[], PeerRequest | None] = partial(next, step)
     while True:

@@ -8,7 +8,7 @@ from kvbus_modes.ap.repair.background import AWAIT_SYNC, PeerCannotServe, PeerRe
 from kvbus_modes.ap.replica.store import Replica
 
 
-def until_durable(replica: Replica, rollbacks: int) -> Generator[PeerRequest | None, bytes, None]:
+def until_durable(replica: Replica, rollbacks: int) -> Generator[PeerRequest | None, bytes]:
     """Pause a task until everything that it has read is durable.
 
     ``rollbacks`` is the value of ``replica.rollbacks`` from before the task's first read.

@@ -133,12 +133,12 @@ class HintedHandoff:
                     continue
                 try:
                     yield from self._hand_off_or_salvage(prefix)
-                except (CorruptionError, ReadOnly, PeerCannotServe):
+                except CorruptionError, ReadOnly, PeerCannotServe:
                     # The partition is retried in a later pass, so that it does not block the others.
                     continue
         return b""
 
-    def _hand_off_or_salvage(self, prefix: bytes) -> Generator[PeerRequest | None, bytes, None]:
+    def _hand_off_or_salvage(self, prefix: bytes) -> Generator[PeerRequest | None, bytes]:
         try:
             yield from self._hand_off_partition(prefix)
         except PeerCorrupt:
@@ -158,9 +158,7 @@ class HintedHandoff:
         self._delivered_to.pop(prefix, None)
         self._replica.empty_partitions.add(prefix)
 
-    def discard_corrupt(
-        self, prefix: bytes, receivers: Sequence[NodeIndex]
-    ) -> Generator[PeerRequest | None, bytes, None]:
+    def discard_corrupt(self, prefix: bytes, receivers: Sequence[NodeIndex]) -> Generator[PeerRequest | None, bytes]:
         """Send ``receivers`` every readable record of a corrupt partition, and then drop the local replica.
 
         Raises:
@@ -194,7 +192,7 @@ class HintedHandoff:
         self._background_tasks.has_written = True
         self._background_tasks.traces.append(("corrupt_replica_discarded", {"partition": partition}))
 
-    def _release_moved(self, prefix: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
+    def _release_moved(self, prefix: bytes, target: NodeIndex) -> Generator[PeerRequest | None, bytes]:
         """Send the target node the records of a moved replica that it lacks, and then remove the replica.
 
         Records that are written in the meantime are removed only after all owners have received them.
@@ -246,7 +244,7 @@ class HintedHandoff:
             yield NEXT_STEP
         return False
 
-    def _send_rest(self, prefix: bytes, written_keys: set[bytes]) -> Generator[PeerRequest | None, bytes, None]:
+    def _send_rest(self, prefix: bytes, written_keys: set[bytes]) -> Generator[PeerRequest | None, bytes]:
         """Send the records at the keys in ``written_keys`` to all owners.
 
         Then remove the records and their keys in ``written_keys``.
@@ -266,7 +264,7 @@ class HintedHandoff:
             self._replica.purge_unchanged(*unzip(pairs))
             self._background_tasks.has_written = True
 
-    def _hand_off_partition(self, prefix: bytes) -> Generator[PeerRequest | None, bytes, None]:
+    def _hand_off_partition(self, prefix: bytes) -> Generator[PeerRequest | None, bytes]:
         """Send a partition's records to the owners that lack them, and remove the records once all owners have them.
 
         While one owner is unreachable, new writes cause the whole partition to be resent to the reachable owners. These

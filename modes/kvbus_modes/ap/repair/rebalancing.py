@@ -208,7 +208,7 @@ class Rebalancer:
             if epoch == self._topology.epoch:
                 return b""
 
-    def _drain(self, peer: NodeIndex) -> Generator[PeerRequest | None, bytes, None]:
+    def _drain(self, peer: NodeIndex) -> Generator[PeerRequest | None, bytes]:
         for partition in list(self._progress):
             if partition not in self._ownership.pending_takeovers or peer not in self._sources(partition):
                 continue

@@ -24,7 +24,7 @@ The search distinguishes keys that are up to this many bytes longer than the las
 
 def send_readable(
     replica: Replica, prefix: bytes, receivers: Sequence[NodeIndex | None], frame_bytes: int = 0
-) -> Generator[PeerRequest | None, bytes, None]:
+) -> Generator[PeerRequest | None, bytes]:
     """Send the readable records of the partition ``prefix``. A receiver of None stands for the task's own peer.
 
     Raises:

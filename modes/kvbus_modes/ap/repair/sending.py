@@ -32,7 +32,7 @@ def send_batch(
     return int.from_bytes(ack[:4], "little") if waits else 0
 
 
-def write_to(receivers: Sequence[NodeIndex | None], pairs: Pairs) -> Generator[PeerRequest, bytes, None]:
+def write_to(receivers: Sequence[NodeIndex | None], pairs: Pairs) -> Generator[PeerRequest, bytes]:
     """Write records to each receiver and wait for its acknowledgement.
 
     Raises:

@@ -245,7 +245,7 @@ class CorruptionRepairer:
         try:
             keys, records, count = repair.merge_responses()
             self._replica.repair(keys, records, out)
-        except (ReadOnly, ValueError):
+        except ReadOnly, ValueError:
             self._finish(repair, False, now, out)
             return
         if self._epoch_lease.saved_floor is not None or any(map(self._epoch_lease.continues, records)):

@@ -22,12 +22,11 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from struct import Struct
-from typing import TypeAlias
 
-Actor: TypeAlias = tuple[int, int]
+type Actor = tuple[int, int]
 """(server short id u32, version epoch u64): one uninterrupted series of writes that one node coordinates."""
 
-Dot: TypeAlias = tuple[Actor, int]
+type Dot = tuple[Actor, int]
 """(actor, counter u64): the identifier of one write. Counters start at 1."""
 
 ENTRY = Struct("<IQQ")
@@ -50,11 +49,11 @@ _counter_at = Struct("<Q").unpack_from
 _actor_at = Struct("<IQ").unpack_from
 _WATERMARK = MAX_COUNTER.to_bytes(8, "little")
 
-_Events: TypeAlias = tuple[int, tuple[int, ...]]
+type _Events = tuple[int, tuple[int, ...]]
 _NO_EVENTS: _Events = (0, ())
 _ALL_EVENTS: _Events = (MAX_COUNTER, ())
 
-Watermarks: TypeAlias = dict[int, int]
+type Watermarks = dict[int, int]
 """Maps a server to the epoch of its watermark."""
 
 

@@ -10,13 +10,11 @@ Source: RECORD.md, "Contexts of clients".
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from kvbus.errors import BadRequest
 from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.versions.context import ENTRY, ENTRY_BYTES, MAX_COUNTER, VECTOR_OF_ONE, Actor, Context
-
-_Token = TypeVar("_Token", bytes, "bytes | None")
 
 _FIRST_SEAL = 0xFF << 56
 """The lowest counter of a seal. No actor issues this many dots."""
@@ -25,11 +23,11 @@ _HIGH_BYTES = slice(len(VECTOR_OF_ONE) + ENTRY_BYTES - 1, None, ENTRY_BYTES)
 """The highest byte of each counter in an encoded context."""
 
 
-def seal_all(keys: Sequence[bytes], contexts: list[_Token]) -> list[_Token]:
+def seal_all[Token: (bytes, bytes | None)](keys: Sequence[bytes], contexts: list[Token]) -> list[Token]:
     """Return the contexts of the engine keys ``keys`` in the form that clients receive."""
     if _WATERMARK not in b"".join(filter(None, contexts)):
         return contexts
-    return cast("list[_Token]", [_seal(key, each) for key, each in zip(keys, contexts, strict=True)])
+    return cast("list[Token]", [_seal(key, each) for key, each in zip(keys, contexts, strict=True)])
 
 
 def unseal(key: bytes, context: bytes | None) -> bytes | None:

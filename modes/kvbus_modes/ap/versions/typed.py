@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import cbor2
 
@@ -32,7 +32,7 @@ VERSION = b"\x01"
 VALUE, MEMBER, FIELD = b"v", b"m", b"f"
 """The first byte of an entry's name. The member or the name of the field follows."""
 
-Mark: TypeAlias = tuple[int, int]
+type Mark = tuple[int, int]
 """A point in an actor's increments: the counter of a dot, and the sum of all increments up to that dot."""
 _START: Mark = (0, 0)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Draft, Edit, Increment, Result, Touch, Write
@@ -35,7 +35,7 @@ class WriteContext(NamedTuple):
     collection_bytes: int = MAX_COLLECTION_BYTES
 
 
-_EntryKey: TypeAlias = tuple[bytes, Dot]
+type _EntryKey = tuple[bytes, Dot]
 """The name of an entry, and the dot of the write that added it."""
 
 

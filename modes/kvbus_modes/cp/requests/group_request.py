@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, TypeAlias, cast
+from typing import ClassVar, cast
 
 from kvbus.core.transaction import TXN
 from kvbus.errors import PeerProtocolError
 from kvbus.wire.cbor import dumps
 from kvbus_modes.cp import frames
 
-Column: TypeAlias = Sequence[bytes | None]
-Rows: TypeAlias = tuple[str, Sequence[bytes], Column, Column, int]
+type Column = Sequence[bytes | None]
+type Rows = tuple[str, Sequence[bytes], Column, Column, int]
 """A request's kind, three columns of equal length, and a number. The response has one result for each row."""
 
 _FIELD_TYPES = [str, int, int, list, list, list, int, bool, int]
@@ -158,7 +158,7 @@ class Txn(_Request):
         return TXN, [*self.keys, self.head], [*self.actions, self.scoped_id], [*self.expected, None], 0
 
 
-GroupRequest: TypeAlias = Gets | Scan | OrderedScan | Puts | Load | Updates | Txn
+type GroupRequest = Gets | Scan | OrderedScan | Puts | Load | Updates | Txn
 
 
 def result_count(request: GroupRequest) -> int:
