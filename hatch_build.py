@@ -1,7 +1,5 @@
 """Build hooks: the description for a package index, the files that ``kvbus init`` copies, and the manual."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

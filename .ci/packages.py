@@ -5,8 +5,6 @@
 ``packages.py docs`` adds the tools that build the documentation site.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

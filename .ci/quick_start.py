@@ -5,8 +5,6 @@ Without arguments, each reading runs in a copy of the checkout, and has only the
 the named packages, and runs the README's quick start. Only the directories and the ports differ from the pages.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -20,8 +20,6 @@ The ordered scan returns the last 10 of 100,000 keys under one tag. Each case wi
 for 7 s, with requests at random times, of which 30 % are puts.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -5,8 +5,6 @@ any rate, so the rate says little about the capacity for keys with a TTL. :mod:`
 The slowest calls connect a new client or scan a queue. They are more than 1 % of the calls, so they determine the p99.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """The conditions that a run of the endurance benchmark must meet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import nan
 from statistics import fmean, median

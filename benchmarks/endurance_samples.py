@@ -1,7 +1,5 @@
 """The samples of the endurance benchmark, and their summary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import nan
 from statistics import fmean, median

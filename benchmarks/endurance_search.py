@@ -8,8 +8,6 @@ The search overloads the cluster on purpose. Its p99 latency can exceed the dead
 lock and calls that send several requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from http.client import HTTPConnection

@@ -5,8 +5,6 @@ A cluster accepts more such keys than it can remove, so the rate of its writes a
 cluster. Its grace period and its memory budget are small, so that keys expire in tables. A run takes 13 minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

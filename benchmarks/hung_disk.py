@@ -9,8 +9,6 @@ lasts until five seconds after the member has blocked. The exit status is 1 if a
 if the p99 latency is then more than three times its earlier value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from argparse import ArgumentParser

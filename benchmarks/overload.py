@@ -8,8 +8,6 @@ underestimated. etcd receives each batch as one transaction. With one key per re
 its last points do not measure etcd alone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

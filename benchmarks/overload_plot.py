@@ -3,8 +3,6 @@
 ``python -m benchmarks.overload`` writes the input. Like :mod:`benchmarks.plot`, this module needs only matplotlib.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from argparse import ArgumentParser

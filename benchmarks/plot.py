@@ -4,8 +4,6 @@
 group ``bench``, so it also runs in an environment without kvbus.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from argparse import ArgumentParser

@@ -6,8 +6,6 @@ The cluster serves 200 operations per second, a tenth of which are puts. The tra
 writes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -6,8 +6,6 @@ or is lost, if the pause exceeds 2 s, if the command needs more than 128 MiB, or
 freed. Compare runs with different ``--keys`` to see whether the pause or the memory of the nodes grows with the data.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

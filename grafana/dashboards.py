@@ -1,7 +1,5 @@
 """The Grafana dashboards. ``python -m grafana.dashboards`` writes them as JSON files to ``grafana/dashboards/``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from grafana_foundation_sdk.builders import timeseries

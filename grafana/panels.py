@@ -1,7 +1,5 @@
 """Builders for the panels of all dashboards, and the expansion of abbreviated PromQL expressions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -24,8 +24,6 @@
 Source: PROTOCOL.md, "Error codes".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, Self
 

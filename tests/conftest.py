@@ -4,8 +4,6 @@
 every test ran. Outside CI, a skipped test reports its reason.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -1,7 +1,5 @@
 """A fake Kubernetes API server on loopback. It has one scale and one ConfigMap, which support GET and JSON Patch."""
 
-from __future__ import annotations
-
 import json
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any

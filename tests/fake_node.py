@@ -4,8 +4,6 @@ Several nodes can share one ``FakeStore`` to imitate a cluster whose replicas ar
 set, the node drops all requests. If ``refusal`` is set, the node returns that error for every operation on a key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from threading import Event, Thread

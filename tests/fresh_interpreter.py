@@ -1,7 +1,5 @@
 """The modules that a statement loads in a new Python process."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.programs import output_of

@@ -1,7 +1,5 @@
 """The optional Kubernetes packages. A test that needs a missing package is skipped."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

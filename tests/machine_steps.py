@@ -1,7 +1,5 @@
 """Helpers that drive the client state machine with scripted replies, without sockets or a clock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.client.api.operation import Operation

@@ -1,7 +1,5 @@
 """Helpers that extract the Prometheus queries from the dashboards and alerting rules in the repository."""
 
-from __future__ import annotations
-
 import json
 import re
 from shutil import which

@@ -1,7 +1,5 @@
 """Copies of a RocksDB directory in the state that a killed process would leave behind."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

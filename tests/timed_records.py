@@ -1,7 +1,5 @@
 """Records that begin with their times of death and of writing, and complete passes of a time index over them."""
 
-from __future__ import annotations
-
 from struct import Struct
 
 from kvbus.core.keyspace import Keyspace

@@ -1,7 +1,5 @@
 """Workers for tests that control when an engine's background jobs run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial

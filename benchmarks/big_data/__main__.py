@@ -1,7 +1,5 @@
 """``python -m benchmarks.big_data``: measure one engine, or a cluster of three, with far more data than memory."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from argparse import ArgumentParser

@@ -1,7 +1,5 @@
 """The bounds that a run must keep, and the sampling of peak memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from threading import Event, Thread

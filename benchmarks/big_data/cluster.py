@@ -1,7 +1,5 @@
 """The everyday events of a cluster with far more data than memory, each measured under a light mixed load."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ a Zipf distribution before and after a full scan, and reopens the engine. It sam
 this process and the worker until the reads are done.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The closed-loop benchmark runner, which starts the systems and measures the scenarios in rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ Go programs such as etcd make system calls without the C library, so a preloaded
 filter treats all programs alike. It needs Linux 5.5 and no privileges, and it affects only this benchmark's children.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -1,7 +1,5 @@
 """The slow-disk benchmark: the latency of gets and puts at a fixed request rate while fsyncs are delayed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -7,8 +7,6 @@ replica set of MongoDB, which has only the blocking client's cases and ignores `
 traffic, and both fsync a write on two members. MongoDB's primary serves reads without asking the other members.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

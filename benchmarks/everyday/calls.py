@@ -3,8 +3,6 @@
 Its argument holds the options as JSON. It answers each JSON line with one line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Its argument and its lines are those of ``calls.py``. Each document's ``_id`` is its key, so ranges use that index.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

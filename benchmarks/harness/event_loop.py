@@ -1,7 +1,5 @@
 """The event loop for the load generators. Like a node, they use uvloop if it is installed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from importlib.metadata import PackageNotFoundError, version

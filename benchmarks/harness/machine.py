@@ -1,7 +1,5 @@
 """Machine properties that are needed to interpret the results, and detection of CPU steal."""
 
-from __future__ import annotations
-
 import os
 import platform
 import tempfile

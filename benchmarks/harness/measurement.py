@@ -1,7 +1,5 @@
 """The types that describe benchmark scenarios, samples and systems under test."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol, cast

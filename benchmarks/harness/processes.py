@@ -1,7 +1,5 @@
 """Management of a benchmark's child processes: starting them, exchanging JSON lines and stopping them."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

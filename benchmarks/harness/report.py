@@ -1,7 +1,5 @@
 """Pure functions that turn samples into ratios, medians and verdicts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from statistics import median

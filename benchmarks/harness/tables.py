@@ -1,7 +1,5 @@
 """The tables of the benchmark report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rich import box

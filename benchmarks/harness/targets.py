@@ -1,7 +1,5 @@
 """The benchmark scenarios, and the performance targets for the ratios between them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -10,8 +10,6 @@ of compactions. If etcd is installed, it then gets the same load, and discards h
 command exits with status 1 if a call to kvbus fails.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Generator

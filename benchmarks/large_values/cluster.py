@@ -1,7 +1,5 @@
 """A cluster of three nodes that holds large values, and closed-loop clients for it on plain sockets."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The rates of both modes and of etcd with the same keys and value size, in interleaved rounds."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from statistics import median
 from time import sleep

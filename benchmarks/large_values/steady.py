@@ -1,7 +1,5 @@
 """Overwrites at a steady rate, for long enough that the compactions must keep up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """One request at a time through the blocking Python client: ``python -m benchmarks.loads.blocking ADDRESS,… [KEY]``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from random import Random

@@ -3,8 +3,6 @@
 Each worker has one operation in flight. No two workers write the same key, so puts to a key are never concurrent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

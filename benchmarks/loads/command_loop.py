@@ -1,7 +1,5 @@
 """The command loop of the load generators: JSON lines in on standard input and out on standard output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -5,8 +5,6 @@ with no routing table, batching or causal context. Requests go to the nodes in r
 coordinates writes to every key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The workloads of the endurance benchmark. Each keeps a constant amount of live data while it writes new keys."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter, deque

@@ -4,8 +4,6 @@ Each connection sends a pipeline and waits for all its replies, as ``redis-bench
 in advance, and the replies are compared with the expected bytes, so that this process needs little CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """A workload of gets, puts, deletes and writes with TTLs, which knows the right value of every key."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field

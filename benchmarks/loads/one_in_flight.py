@@ -4,8 +4,6 @@ One thread drives plain TCP sockets with requests that were encoded in advance. 
 with the servers, so it must cost as little as the compiled client of etcd does.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

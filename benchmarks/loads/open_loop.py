@@ -1,7 +1,5 @@
 """An open-loop load at a fixed average rate, which runs while a benchmark changes the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter, defaultdict

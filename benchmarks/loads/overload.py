@@ -1,7 +1,5 @@
 """The kvbus load of the overload benchmark. It writes new keys through plain sockets and retries nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress

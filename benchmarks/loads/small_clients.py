@@ -5,8 +5,6 @@ and sends CP writes to the leader. The clients speak ZMTP 3.1 (https://rfc.zerom
 I/O thread would take as much of the shared CPU as a node's.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ transactions never conflict. A scan returns the last ten keys of one large tag w
 random key of that tag.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from random import randrange

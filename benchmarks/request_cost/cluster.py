@@ -1,7 +1,5 @@
 """Three real nodes in one process, with the settings of ``kvbus cluster up``."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from functools import partial

@@ -4,8 +4,6 @@ Only one loop runs at a time, and the next one starts when ZeroMQ has delivered 
 therefore independent of the kernel's scheduler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

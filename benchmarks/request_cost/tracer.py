@@ -1,7 +1,5 @@
 """A trace function that counts the bytecodes and calls of each Python function."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

@@ -1,7 +1,5 @@
 """Counters of the bytes that the nodes hash, send to each other and write to their files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

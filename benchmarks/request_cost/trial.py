@@ -3,8 +3,6 @@
 It keeps its files in the working directory, prints a JSON line for each case, and exits when its input is closed.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import os

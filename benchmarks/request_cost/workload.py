@@ -1,7 +1,5 @@
 """The clients that send the requests of each case, and the measurement of one case."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import astuple

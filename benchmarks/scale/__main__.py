@@ -8,8 +8,6 @@ decommissions a machine under load.
 With the same version of Python, the results repeat exactly. The exit status is 1 if a bound is missed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The throughput of a saturated cluster in which each node has a core of its own."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from itertools import cycle

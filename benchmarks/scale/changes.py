@@ -1,7 +1,5 @@
 """A machine joins, another fails and is force-removed, and a third is decommissioned, all under load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count

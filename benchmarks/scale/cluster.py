@@ -1,7 +1,5 @@
 """A simulated cluster of machines that each run several nodes, and the operations of its clients."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -5,8 +5,6 @@ batches of 64. The kvbus engine and LevelDB have 256 MiB of memory each, and the
 sizes.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 Worker results are collected between commits. Once per second, the driver checks whether a flush or compaction is due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic, sleep

@@ -1,7 +1,5 @@
 """The results of a storage trial, and their JSON encoding for the parent process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, get_args

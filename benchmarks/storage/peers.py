@@ -1,7 +1,5 @@
 """Adapters for other embedded stores. Their libraries are optional and are imported only when a store is opened."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The runner for interleaved rounds. Trials run sequentially, each in its own process and directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Sequence

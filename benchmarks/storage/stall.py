@@ -12,8 +12,6 @@ start with the same keys in their tables, and the puts overwrite those keys repe
   number of puts.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

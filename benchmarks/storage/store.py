@@ -1,7 +1,5 @@
 """The interface that a store implements for the storage benchmark."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec

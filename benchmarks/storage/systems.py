@@ -1,7 +1,5 @@
 """The stores that the benchmark compares, and their settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from benchmarks.storage.engine import EngineStore

@@ -1,7 +1,5 @@
 """The performance targets of the LSM engine. Each is a ratio of two measurements from the same round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

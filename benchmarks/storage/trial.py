@@ -3,8 +3,6 @@
 ``benchmarks.storage.rounds`` runs it as ``python -m benchmarks.storage.trial STORE WORKLOAD FOLDER``.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """A storage worker that needs no event loop. The benchmark polls it for results between commits."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor

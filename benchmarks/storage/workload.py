@@ -1,7 +1,5 @@
 """The storage workloads. Keys and values are generated from seeds, so they are identical for every store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from struct import Struct

@@ -1,7 +1,5 @@
 """The etcd baseline: three members on loopback, with their data and logs in the run's directory."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Load generators in Go for etcd and Redis. A Python client would be the bottleneck and would favour kvbus."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The kvbus cluster under test: three nodes on loopback, started by ``kvbus cluster up`` with its defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The MongoDB baseline: a replica set of three members on loopback."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The Redis baseline: a primary and two replicas on loopback, each with ``appendfsync always``."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import ssl

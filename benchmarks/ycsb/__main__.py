@@ -9,8 +9,6 @@ keyspaces skip workload F, because they keep concurrent changes as siblings, whi
 is 1 if a call fails.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Sequence

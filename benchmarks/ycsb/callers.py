@@ -1,7 +1,5 @@
 """The four ways in which an application calls a store. Each caller has one call in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import signal

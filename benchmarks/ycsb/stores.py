@@ -1,7 +1,5 @@
 """The stores that YCSB compares. Each has three members on loopback, and is used through its own Python client."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import AsyncGenerator, Awaitable, Generator, Sequence

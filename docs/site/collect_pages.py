@@ -4,8 +4,6 @@ The pages link to each other by their paths in the repository, and some of them 
 each page its place in the site and adjusts the links. Usage: ``collect_pages.py FOLDER``.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import sys

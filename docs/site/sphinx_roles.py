@@ -1,7 +1,5 @@
 """A Griffe extension that converts the Sphinx markup in docstrings to Markdown, for the Python API reference."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -6,8 +6,6 @@ controller does not know how long the load has been high or low, so it restarts 
 continue a resize by several nodes, but decides again from the load.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace

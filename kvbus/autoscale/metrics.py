@@ -1,7 +1,5 @@
 """The autoscaler's Prometheus metrics: its observations, and its decisions by cause."""
 
-from __future__ import annotations
-
 from socket import has_dualstack_ipv6
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server

@@ -14,8 +14,6 @@ more replica sets, and the busiest node may be no less busy. Such a cluster is t
 another, one node at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import ceil

@@ -1,7 +1,5 @@
 """The autoscaler's view of a cluster: its members, changes in progress, load and disk usage."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

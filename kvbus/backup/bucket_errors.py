@@ -1,7 +1,5 @@
 """The causes of failed S3 requests. obstore reports the HTTP status and the transport error only as text."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from html import unescape

@@ -1,7 +1,5 @@
 """The settings for an S3 bucket: its URL, and the validated ``AWS_`` environment variables."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

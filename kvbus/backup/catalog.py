@@ -5,8 +5,6 @@ members' data directories do. Two backups are from the same cluster if they shar
 other backups, so a cluster keeps its identity while its nodes are replaced one by one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 

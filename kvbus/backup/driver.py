@@ -1,7 +1,5 @@
 """Performs the steps of backup procedures against a real cluster and a repository."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ The cluster and the backup may be partitioned differently, so their keys come in
 therefore kept in a temporary SQLite database, which needs little memory and leaves no file behind after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The manifest, which describes one backup and names its objects. Source: FORMAT.md."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Writes the pages of a backup to a keyspace as new versions, and retries the writes that fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence

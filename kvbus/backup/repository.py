@@ -1,7 +1,5 @@
 """The backups in one store: their manifests and their compressed objects. Source: FORMAT.md of kvbus.backup."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -5,8 +5,6 @@ identifies the restore. The marker lets an interrupted restore run again even th
 also makes a backup of these keyspaces degraded, so that ``--keep`` does not delete the backup that is being restored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing

@@ -4,8 +4,6 @@ A *procedure* is a generator that yields steps and receives their results. ``dri
 sockets and files, and the simulator runs the same procedures in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The places that hold backups: a local directory or an S3 bucket."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping

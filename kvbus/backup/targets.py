@@ -4,8 +4,6 @@ A CP keyspace adds its ``rev_base`` to the revisions that it reports. A restore 
 revision from before the restore cannot match a restored key. ``kvbus load`` does the same for an empty keyspace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple

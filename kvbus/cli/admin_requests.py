@@ -1,7 +1,5 @@
 """Admin requests that are sent to several nodes concurrently, and helpers that summarize the replies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

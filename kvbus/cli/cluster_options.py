@@ -1,7 +1,5 @@
 """The connection options ``--dir`` and ``--connect``, which a command receives as one argument."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import wraps

@@ -1,7 +1,5 @@
 """The consent that a command needs before it deletes data or changes a guarantee."""
 
-from __future__ import annotations
-
 import sys
 
 import typer

@@ -1,7 +1,5 @@
 """The entry point of ``kvbus``, which sets up signal handling before the slow imports."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

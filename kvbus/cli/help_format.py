@@ -1,7 +1,5 @@
 """Help formatting: placeholders such as TEXT replace Python types, and paragraphs wrap to the terminal."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from inspect import cleandoc

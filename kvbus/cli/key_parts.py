@@ -1,7 +1,5 @@
 """The keys of collections as people read and type them: a prefix and its parts, instead of the stored form."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

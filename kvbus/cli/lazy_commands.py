@@ -1,7 +1,5 @@
 """Lazy loading of commands, so that each command imports only the modules that it needs."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any, ClassVar
 

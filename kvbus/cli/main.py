@@ -1,7 +1,5 @@
 """The ``kvbus`` command."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

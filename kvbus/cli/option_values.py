@@ -1,7 +1,5 @@
 """The rules that every option's value follows, whatever its command."""
 
-from __future__ import annotations
-
 from copy import copy
 from typing import Any
 

@@ -4,8 +4,6 @@ Typer converts every value with pydantic, and importing pydantic doubles the CPU
 that might be invalid still goes to Typer, so errors and their messages are Typer's own.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The client of a command, which leaves a node that is on the minority side of a network partition."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property

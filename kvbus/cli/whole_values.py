@@ -1,7 +1,5 @@
 """Values on a terminal, where JSON is indented and nothing is truncated."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The attributes through which both clients report their default options."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from kvbus.client.api.options import RequestParams

@@ -1,7 +1,5 @@
 """Errors that originate in the client and are not part of the protocol, and the cause of a node's refusal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.errors import BadRequest, ClientError, KvbusError, Overloaded, Unsupported

@@ -1,7 +1,5 @@
 """The names that a client gives its own keys and itself. ``kvbus slowlog`` and ``kvbus hotkeys`` show the latter."""
 
-from __future__ import annotations
-
 import os
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The reactions to ``Overloaded`` that the clients, the gateway and the bulk jobs share."""
 
-from __future__ import annotations
-
 from kvbus.errors import Overloaded
 
 OVERLOAD_PAUSES_SECONDS = (0.2, 0.5, 1.0, *[2.0] * 30)

@@ -1,7 +1,5 @@
 """Pipelines, which send several operations of the blocking client together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, Unpack, cast

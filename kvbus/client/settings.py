@@ -1,7 +1,5 @@
 """The options of a client, which both clients pass to their real or simulated transport."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path

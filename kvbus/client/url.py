@@ -3,8 +3,6 @@
 No message quotes its input, because a URL or an address for another system may contain a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from socket import inet_aton

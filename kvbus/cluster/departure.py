@@ -11,8 +11,6 @@ A cancellation returns the node to ``SERVING``. ``PROPOSED`` and ``LEFT`` follow
 they survive a restart. ``DRAINING`` has no effect on other nodes, and a restart ends it.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from kvbus.cluster.paxos import Paxos

@@ -4,8 +4,6 @@ Each direction of a link has its own connection, and the two do not come up at t
 between would be dropped, and the peer would wait for it until its deadline.
 """
 
-from __future__ import annotations
-
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects, Tick

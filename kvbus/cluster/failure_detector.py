@@ -13,8 +13,6 @@ Time is measured in this node's own gossip rounds, so a node that was paused doe
 The status never affects routing and never removes a member. Routing uses :mod:`kvbus.core.health`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.core.topology.member import MemberHealth

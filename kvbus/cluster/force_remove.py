@@ -7,8 +7,6 @@ against the topology document from which the members would be removed.
 ``--force`` changes only what follows from the answer. The removal then goes ahead, and the topology records the loss.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The gossip protocol. In each round, a node sends its known heartbeats and its suspicions to random peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from random import Random
 

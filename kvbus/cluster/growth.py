@@ -4,8 +4,6 @@ An added replica can raise the quorum size, and it does not count until it has c
 members must therefore be able to form the larger quorum on their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.cluster.force_remove import Report

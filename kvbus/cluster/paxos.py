@@ -30,8 +30,6 @@ first round still waits for all members, and the change registers the id of each
 Source: Lamport, Paxos Made Simple (2001).
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Mapping

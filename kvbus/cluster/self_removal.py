@@ -4,8 +4,6 @@ The operator switches a removed node off once the command has succeeded. If no r
 document by then, the remaining members could wait for the removed node's vote forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvbus.core.quorum import mask_of

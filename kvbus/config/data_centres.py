@@ -1,7 +1,5 @@
 """The layout of a cluster that spans several data centres: the nodes in each one, and the witnesses."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 Source: docs/reference/configuration.md, "Applying a file".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple
 

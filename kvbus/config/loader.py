@@ -3,8 +3,6 @@
 ``load_config`` reads the file and the given environment once, at start-up. Lower layers read neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path

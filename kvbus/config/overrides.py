@@ -5,8 +5,6 @@ change the topology and leave the files as they are. A node therefore records th
 change, and warns only if the file has been edited to a value that is not in effect.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

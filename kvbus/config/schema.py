@@ -8,8 +8,6 @@ pydantic-settings is not used, because it ignores unknown sections in the enviro
 invalid value, and would add 0.3 s to every start. Source: docs/reference/configuration.md.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Warnings about settings that are valid but probably mistakes, shown by ``kvbus check-config`` and at start-up."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from kvbus.config.data_centres import critical_dcs

@@ -1,7 +1,5 @@
 """Detects when a follower that has just started has caught up with its leader."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.consensus.log import GroupLog

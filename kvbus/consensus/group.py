@@ -35,8 +35,6 @@ Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorit
 CheckQuorum and ReadIndex.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A learner (see :mod:`.quorum`) identifies itself by a *learner id*, which increa
 state.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

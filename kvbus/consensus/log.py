@@ -4,8 +4,6 @@ The hard state is the current term and vote. A *takeover* is the last phase of r
 a replica replaces the replica on another node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress

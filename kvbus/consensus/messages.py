@@ -4,8 +4,6 @@ The ``learner_generation`` of a response is 0 if the sender is a voter. Otherwis
 time that the sender loses its state. See :mod:`.quorum`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvbus.core.types import Lsn, NodeIndex

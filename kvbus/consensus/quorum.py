@@ -9,8 +9,6 @@ A member whose log contradicts the group's *abstains*: it stays apart until the 
 to contribute, so "all members" already leaves it out, provided that the others are a majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -6,8 +6,6 @@ which is sorted by the run time. One transaction changes both keys. A paused job
 
 # pyright: reportMissingTypeStubs=false, reportIncompatibleMethodOverride=false
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

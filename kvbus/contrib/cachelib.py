@@ -1,7 +1,5 @@
 """A cache backend for cachelib, which Flask-Session and Flask-Caching use."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ transaction, so every placement works. The keys share a prefix:
 - ``claim`` names the worker that is starting the body, or says that the chord is finished.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from os import urandom

@@ -1,7 +1,5 @@
 """A cache backend for Django. Django has no type annotations, so this adapter is kept separate."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Values with a TTL under a common key prefix. The cache backends are built on this module."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The refusal of a keyspace that keeps siblings. A cache cannot show them, so it would have to drop writes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from time import monotonic

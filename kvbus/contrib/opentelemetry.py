@@ -5,8 +5,6 @@ public method opens the span. The wrappers of the methods that submit operations
 their own, as for the page of a scan or the renewal of a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager

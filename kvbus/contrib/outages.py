@@ -1,7 +1,5 @@
 """The two ways in which a backend handles an outage: it waits for a failover, or it stops asking the cluster."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

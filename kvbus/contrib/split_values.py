@@ -5,8 +5,6 @@ part is the value's key, ``PART_SEPARATOR``, that id and the part's number. The 
 and never change, so a reader sees one whole value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from os import urandom

@@ -1,7 +1,5 @@
 """Whether the other members have accepted this node, which decides whether it may serve clients."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.core.types import NodeIndex, NodeMask

@@ -3,8 +3,6 @@
 ``urlsplit`` does not fit them. It accepts credentials and paths, drops line breaks, and changes the case of a host.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 

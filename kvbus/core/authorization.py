@@ -1,7 +1,5 @@
 """Role-based authorization. Permissions are resolved once per client credential and checked for each message."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
 

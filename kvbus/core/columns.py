@@ -5,8 +5,6 @@ Batches carry columns instead of one map per operation, so a batch is encoded on
 Source: FORMATS.md, "Columns".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from struct import Struct, iter_unpack, pack, unpack_from

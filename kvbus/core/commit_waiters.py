@@ -1,7 +1,5 @@
 """Callbacks that wait for the commit log, so that no write is acknowledged before it is durable."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The history of a CP keyspace, as the code outside the mode sees it. Source: PROTOCOL.md, "Change feeds"."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 

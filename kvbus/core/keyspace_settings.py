@@ -5,8 +5,6 @@ their lists of settings from ``SETTINGS``. The settings that a mode may accept a
 Source: CONTRIBUTING.md, "Adding a keyspace setting".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 

@@ -3,8 +3,6 @@
 An engine key is the user key prefixed with the keyspace's number and the partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

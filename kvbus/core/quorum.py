@@ -10,8 +10,6 @@ meet them still replies and marks the reply as degraded.
 Source: Dynamo (SOSP 2007), section 4.5; PROTOCOL.md, "Strict and best-effort quorums".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

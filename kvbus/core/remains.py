@@ -1,7 +1,5 @@
 """What is left of a node's Raft replicas, as its mode reports it when the cluster checks for lost data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """A transaction as a mode receives it. Source: PROTOCOL.md, "Transactions"."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Identifiers and units that every layer shares."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, NewType
 
 NodeIndex = NewType("NodeIndex", int)

@@ -1,7 +1,5 @@
 """The sources of time and randomness on which the gateway bases its deadlines and pauses."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

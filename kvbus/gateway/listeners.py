@@ -1,7 +1,5 @@
 """The listening sockets, and the state and the TLS context that the gateway's listeners share."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

@@ -1,7 +1,5 @@
 """The gateway process: it opens the listeners, checks the cluster and serves until it is told to stop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The gateway's settings, and the rule that only loopback addresses may be served without TLS and passwords."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Source: docs/guides/gateway.md, "Security".
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping

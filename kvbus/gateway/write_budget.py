@@ -4,8 +4,6 @@ Without it, many clients with large values fill the queues of the nodes until ev
 keep those queues full. A write that waits here instead has not been sent, so its outcome is never unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext

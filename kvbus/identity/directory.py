@@ -1,7 +1,5 @@
 """The state of a running node's data directory, which combines the evidence of the other modules of this package."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.core.capabilities import Capabilities

@@ -4,8 +4,6 @@ Only a node that has lost data sends anything. It exchanges reports with all mem
 decided, so the node that receives an operator's consent knows the directories that the consent is meant for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf

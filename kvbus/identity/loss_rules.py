@@ -21,8 +21,6 @@ recorded, so that the operator is told and a volume that returns keeps its recor
 Source: PEER_PROTOCOL.md, "Lost data".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

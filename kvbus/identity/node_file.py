@@ -40,8 +40,6 @@ A disk image has the stamp of the original, so only the peers can reveal it (:mo
 The node then restarts as a copy, above the incarnation that the peer has seen and not below that of the clock.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The reports change every second, so the node writes this file in the background.
 each report belongs. The loss of this file only weakens the node's evidence. Source: FORMATS.md, "Node metadata files".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from struct import Struct

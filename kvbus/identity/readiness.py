@@ -9,8 +9,6 @@ A node that restarts at a new address can connect to its peers before they can c
 its own connections, so the restarted node is of no use to a quorum until its peers have connected back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

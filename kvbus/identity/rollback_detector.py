@@ -7,8 +7,6 @@ that the node had synced. A peer's hello returns that position, and the node loo
 Source: PEER_PROTOCOL.md, "Rollbacks".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvbus.core.types import Position

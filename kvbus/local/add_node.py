@@ -1,7 +1,5 @@
 """Adding nodes to, and removing them from, a running cluster on the local machine."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The configuration files of a local cluster's nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ or copied, because kvbus derives these paths from the directory's current locati
 only for other programs to read.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Starting the nodes of a local cluster, and waiting until they are ready and connected to each other."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Mapping, Sequence

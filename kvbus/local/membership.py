@@ -1,7 +1,5 @@
 """The membership of a local cluster, read from the nodes' data directories so that no node has to be running."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import cast

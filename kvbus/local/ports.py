@@ -1,7 +1,5 @@
 """Allocation of free TCP ports. Each temporary cluster reserves its own port blocks, even across processes."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import suppress

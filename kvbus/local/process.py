@@ -1,7 +1,5 @@
 """Node processes on the local machine: starting, identifying and signalling them, and reading their logs."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

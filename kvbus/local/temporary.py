@@ -1,7 +1,5 @@
 """A cluster of node processes in a temporary directory, which is removed when its owner closes it or dies."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Mapping, Sequence

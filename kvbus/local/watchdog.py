@@ -5,8 +5,6 @@ and the configuration file to the watchdog's pipe. The owner writes ``done`` whe
 the pipe closes instead. In both cases, the watchdog kills the nodes that are still running and removes the directory.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The handlers of ``admin.slowlog`` and ``admin.hotkeys``, which find slow requests and hot keys."""
 
-from __future__ import annotations
-
 from kvbus.core.diagnostics.hot_keys import MAX_SAMPLE_SECONDS, REPORTED_RANKS, TrafficSample
 from kvbus.core.metrics import Metrics
 from kvbus.core.request import NodeRequest

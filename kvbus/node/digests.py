@@ -1,7 +1,5 @@
 """Digests of a node's local replicas. Identical replicas have the same digest on every node."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from kvbus.core.capabilities import Capabilities

@@ -4,8 +4,6 @@ A direct get is answered from the local replica or declined, in the step in whic
 because the client could then count one replica twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -1,7 +1,5 @@
 """Removal of the records of dropped keyspaces from the storage engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice

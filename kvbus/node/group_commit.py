@@ -5,8 +5,6 @@ share the next fsync. If the engine or one of the modes does not support backgro
 instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Protocol, cast
 

@@ -1,7 +1,5 @@
 """The load and the stored size of each keyspace on this node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import cast
 

@@ -3,8 +3,6 @@
 Source: PROTOCOL.md, "Avoiding faulty nodes".
 """
 
-from __future__ import annotations
-
 from kvbus.core.health.peers import HealthReport, PeerHealth
 from kvbus.core.request import Call, ClientOrigin, NodeRequest
 from kvbus.core.tick import Effects, Tick

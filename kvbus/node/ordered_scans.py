@@ -1,7 +1,5 @@
 """Ordered scans, which read a key range from a single partition. Source: PROTOCOL.md, "Ordered scans"."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import takewhile
 from struct import pack

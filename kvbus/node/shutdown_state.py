@@ -5,8 +5,6 @@ where it did at the shutdown. A copied directory skips incarnations, so it never
 "Node metadata files".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from errno import ENOSPC
 from struct import pack

@@ -8,8 +8,6 @@ written, so without the reserve a node with a full disk could not even be decomm
 such a node record its Raft votes and the end of its rebuild in ``node.json``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The verification of a stopped node's data directory: its metadata files and the files of its engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace

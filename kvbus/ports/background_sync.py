@@ -3,8 +3,6 @@
 An engine that lacks this interface is committed with :meth:`~kvbus.ports.engine.Engine.commit`, which blocks the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The interface through which a built-in mode answers direct gets. Source: PROTOCOL.md, "Direct gets"."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from kvbus.core.keyspace import Keyspace

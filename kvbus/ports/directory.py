@@ -1,7 +1,5 @@
 """The conclusions about a node's data directory that a mode needs. docs/internals/identity.md explains them."""
 
-from __future__ import annotations
-
 from kvbus.core.remains import Remains
 
 

@@ -1,7 +1,5 @@
 """The EngineTools interface: read-only inspection of an engine's files while no node has them open."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol

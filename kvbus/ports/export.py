@@ -4,8 +4,6 @@ A *pin* is a snapshot of the storage engine that the node keeps open while a bac
 The mode decides when its replicas are complete enough to be pinned, and it decodes its own records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 

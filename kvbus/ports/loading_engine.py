@@ -1,7 +1,5 @@
 """The LoadingEngine interface, with which an engine takes part in sorted loads (:mod:`kvbus.store.sorted_load`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol

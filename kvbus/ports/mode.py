@@ -9,8 +9,6 @@ There are two exceptions. Gets may overlap with other gets. Several writes may a
 and they take effect in the order of that batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto

@@ -12,8 +12,6 @@ implementation guarantees the following:
 - An entry affects the data only after :meth:`RaftLog.apply` has been called for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ reads the source's records from the engine, and learns of their changes from ``M
 decodes the records, and the target's mode stores the values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -4,8 +4,6 @@ The node and the worker often wait for the same disk flush and then wake up on t
 worker first, for milliseconds, while the other CPUs are idle. A lower priority alone does not prevent this.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from time import perf_counter, sleep

@@ -7,8 +7,6 @@ The file descriptors are edge-triggered, so after a wake-up the driver processes
 series of ticks is a *turn*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -4,8 +4,6 @@ None of these calls needs a privilege, but a sandbox or an old kernel may refuse
 without an error, often in another thread or process. The node therefore tries each call once when it starts.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -3,8 +3,6 @@
 Logging must never affect the node's behaviour, so a line that cannot be rendered or written raises no exception.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 

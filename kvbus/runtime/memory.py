@@ -4,8 +4,6 @@ After a burst of large replies or a flood of requests, the C library keeps the f
 therefore stays at its peak size, which has been observed to reach 280 MB.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The process's limit on open files, which includes sockets."""
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The node's background worker: a single child process that starts when the first job is submitted."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

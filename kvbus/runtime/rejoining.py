@@ -6,8 +6,6 @@ directory or from a current member. A removal is final, so an outdated document 
 show the removal yet.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node's CPU usage and free disk space. The cluster needs another node when either one runs out."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

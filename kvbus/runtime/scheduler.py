@@ -4,8 +4,6 @@ APScheduler reads the wall clock. After a forward jump it lists every missed run
 until the clock has caught up. To avoid both, the adapter gives it a time zone that follows the monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta, tzinfo
 from time import monotonic

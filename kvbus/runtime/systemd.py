@@ -3,8 +3,6 @@
 Source: sd_notify(3), sd_watchdog_enabled(3).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The call stack of another thread. This module wraps a documented function that type checkers treat as private."""
 
-from __future__ import annotations
-
 import sys
 from traceback import walk_stack
 

@@ -11,8 +11,6 @@ The readers raise ``ConfigError`` if a file cannot be used, and the message says
 Source: docs/operations/security.md.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 The functions raise ``ConfigError`` for an unknown client or an unusable file, and ``OSError`` if a write fails.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

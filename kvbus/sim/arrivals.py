@@ -3,8 +3,6 @@
 It collects events and passes them as one ``Tick`` to the next step of the node's state machine.
 """
 
-from __future__ import annotations
-
 from kvbus.core.request import Call, ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.core.types import NodeIndex, NodeMask

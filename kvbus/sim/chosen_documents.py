@@ -1,7 +1,5 @@
 """The invariant of Paxos: all nodes that store a topology document of one lineage and epoch store the same one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvbus.core.topology.document import Document

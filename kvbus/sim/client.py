@@ -1,7 +1,5 @@
 """Simulated clients, which run the unmodified client state machine over simulated connections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The simulated clocks of one node, with an arbitrary origin, drift and wall-clock jumps."""
 
-from __future__ import annotations
-
 from kvbus.sim.timeline import Timeline
 
 WALL_EPOCH_MS = 1_770_000_000_000

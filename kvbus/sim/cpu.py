@@ -5,8 +5,6 @@ wrong ones. An operation takes about a hundred times as long as on a real core, 
 overload a cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The simulated peer handshake. As in a real cluster, every connection between nodes begins with a handshake."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvbus.core.quorum import mask_of

@@ -4,8 +4,6 @@ Unlike the model in :mod:`kvbus.sim.cpu`, this one follows the real code, so it 
 It omits ZeroMQ's threads, the worker process and the time that is spent in C.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

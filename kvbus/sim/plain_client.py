@@ -1,7 +1,5 @@
 """A raw protocol client for simulations. It sends one request per frame to one node and never retries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count

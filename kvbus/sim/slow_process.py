@@ -1,7 +1,5 @@
 """A simulated process whose steps take virtual time, so that it has a finite capacity and its requests queue up."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The fsync thread of a simulated node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

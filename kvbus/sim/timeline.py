@@ -3,8 +3,6 @@
 Events run in order of virtual time. Events with the same time run in the order in which they were scheduled.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The background worker of a simulated node. Jobs run on the same thread and complete after a virtual delay."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Short range reads on any storage engine."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import accumulate

@@ -4,8 +4,6 @@ The keys of a partition are divided into *spans*, which correspond to the blocks
 which none of its records dies. A write lowers that time, and a search of the span recomputes it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from math import inf

@@ -1,7 +1,5 @@
 """Removal of key ranges of any size in steps whose work and memory are bounded."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """A file that holds disk space for one kind of small write, which must succeed even if the disk has no free block."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from errno import EDQUOT, ENOSPC

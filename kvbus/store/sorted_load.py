@@ -6,8 +6,6 @@ decline any batch of pages. The mode stores all of these with ordinary writes, s
 ordinary writes of all pages. An engine that does not implement :class:`LoadingEngine` declines everything.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

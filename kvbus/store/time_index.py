@@ -7,8 +7,6 @@ A record is *dead* once it is deleted or expired. All times are Unix times in mi
 The index covers only user keys, which sort before ``AFTER_KEYS`` in their partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from copy import copy
 from heapq import heappop, heapreplace

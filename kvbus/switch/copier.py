@@ -11,8 +11,6 @@ that key is in flight, and it gives up if the outcome of a write is unknown.
 A *partition key* is a partition's number (u16, big-endian) followed by a user key.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count

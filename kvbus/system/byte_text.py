@@ -1,7 +1,5 @@
 """The text forms of keys and values, for JSON and for display."""
 
-from __future__ import annotations
-
 import re
 
 # The C0 and C1 controls except tab and line feed, and the characters that change the direction of text.

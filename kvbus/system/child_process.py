@@ -1,7 +1,5 @@
 """Set-up for child processes. One function runs in the parent beforehand, and the other runs in each child."""
 
-from __future__ import annotations
-
 import os
 import signal
 from multiprocessing import parent_process

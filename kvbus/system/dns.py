@@ -4,8 +4,6 @@ libzmq resolves names on its I/O thread at each reconnect, so one unresponsive n
 process. kvbus therefore resolves names in separate threads and connects sockets to numeric addresses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from queue import Empty, SimpleQueue

@@ -1,7 +1,5 @@
 """Creates and fsyncs directories and their files, so that they survive a power failure."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Generator

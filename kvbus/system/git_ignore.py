@@ -1,7 +1,5 @@
 """The ``.gitignore`` that keeps generated secrets out of a repository."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvbus.system.folders import write_durably

@@ -4,8 +4,6 @@ As in SQLite, the files that root creates in another user's directory go to that
 would otherwise lock the user out.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The refusal of the features that Windows cannot run."""
 
-from __future__ import annotations
-
 import sys
 
 from kvbus.errors import ConfigError

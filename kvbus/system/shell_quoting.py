@@ -1,7 +1,5 @@
 """Shell quoting, so that commands suggested in messages can be run exactly as printed."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

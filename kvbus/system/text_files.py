@@ -1,7 +1,5 @@
 """Reading of user-supplied text files: UTF-8 or UTF-16, with or without a byte order mark, optionally gzipped."""
 
-from __future__ import annotations
-
 from errno import EFBIG
 from gzip import GzipFile
 from io import BufferedReader, StringIO, TextIOWrapper

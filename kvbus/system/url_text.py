@@ -1,7 +1,5 @@
 """The form in which a URL may be shown."""
 
-from __future__ import annotations
-
 
 def without_user(url: str) -> str:
     """Return a URL with asterisks in place of its user and password. Any other text is returned unchanged."""

@@ -1,7 +1,5 @@
 """Checkers for availability, and for the timely rejection of operations that must not succeed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """Checkers for eventual consistency: all replicas hold the same data after the cluster has recovered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kvbus.testing.history import History, Operation

@@ -12,8 +12,6 @@ clock. It has one of three outcomes:
 Source: docs/reference/histories.md, which has every field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import isfinite

@@ -3,8 +3,6 @@
 Source: docs/reference/histories.md, "The file".
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

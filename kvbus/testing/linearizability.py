@@ -7,8 +7,6 @@ is linearizable if and only if the history of every key is linearizable.
 Source: M. P. Herlihy and J. M. Wing, "Linearizability" (ACM TOPLAS 12, 1990), theorem 1 for the keys.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, NamedTuple
 

@@ -19,8 +19,6 @@ resurrected, because one of the adds may have taken effect after the remove.
 Source: the set workload of Jepsen (jepsen.io), with removes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import inf
 from typing import NamedTuple

@@ -18,8 +18,6 @@ get          the key has the returned value, and    unchanged
 ===========  =====================================  ===========================
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple

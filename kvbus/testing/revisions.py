@@ -3,8 +3,6 @@
 It runs in O(n log n), so it gives a result even for a history that is too large for the linearizability search.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvbus.testing.history import REGISTER_KINDS, History, Operation

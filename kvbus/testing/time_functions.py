@@ -4,8 +4,6 @@ A library may bind such a function at import, so the plug-in installs the replac
 therefore imports only the standard library. A suite that turns out to use no cluster gets the real functions back.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

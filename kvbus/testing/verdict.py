@@ -1,7 +1,5 @@
 """The result type of all checkers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The property holds if read and write quorums overlap (``pr`` + ``pw`` > N) and e
 Dynamo (SOSP 2007), section 4.5.
 """
 
-from __future__ import annotations
-
 from kvbus.testing.history import SET_KINDS, History, Operation
 from kvbus.testing.verdict import Verdict
 from kvbus.testing.wording import details_of

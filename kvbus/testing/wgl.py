@@ -24,8 +24,6 @@ Source: J. M. Wing and C. Gong, "Testing and Verifying Concurrent Objects" (J. P
 Lowe, "Testing for linearizability" (Concurrency and Computation 29, 2017).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

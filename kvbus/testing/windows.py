@@ -29,8 +29,6 @@ Rule 5, *unread values*: Values that were never read are indistinguishable, so t
 Source for 3: P. B. Gibbons and E. Korach, "Testing Shared Memories" (SIAM J. Comput. 26, 1997).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby, pairwise

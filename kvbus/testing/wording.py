@@ -1,7 +1,5 @@
 """Formatting of values, times and counts for the messages in verdicts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Campaigns. A campaign runs one simulation per seed, in parallel, and reports each seed's check results."""
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

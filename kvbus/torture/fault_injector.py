@@ -1,7 +1,5 @@
 """The fault injector, which disturbs the network and the machines, and tracks the connectivity between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, cast

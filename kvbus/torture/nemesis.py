@@ -7,8 +7,6 @@ second before the workload ends, although a node may restart slightly later. A s
 because the run heals the cluster after the workload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random

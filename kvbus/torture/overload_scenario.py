@@ -5,8 +5,6 @@ It then meets a pool of writers with a second spike, a flood of scans, long link
 Source: docs/internals/simulation.md, "Overload".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 A plan can be generated from a seed, saved as JSON, reduced to a smaller failing plan, and replayed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Runs one plan: builds the simulated cluster, runs the clients under faults, and checks the history."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, replace

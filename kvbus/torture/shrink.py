@@ -1,7 +1,5 @@
 """The shrinker, which reduces the faults, duration and load of a plan while the same checker still fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

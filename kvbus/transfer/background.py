@@ -1,7 +1,5 @@
 """A background thread for requests, so that dump and load can encode or parse records while the nodes work."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from concurrent.futures import Executor, ThreadPoolExecutor

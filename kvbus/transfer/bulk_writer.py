@@ -1,7 +1,5 @@
 """The bulk writer of ``kvbus load``. It keeps the file's order and retries writes with an unknown outcome."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

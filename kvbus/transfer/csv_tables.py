@@ -1,7 +1,5 @@
 """Reading and writing records as spreadsheet CSV, with a header row and one of several separators."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

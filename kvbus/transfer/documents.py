@@ -1,7 +1,5 @@
 """Records from JSON documents, such as a MongoDB export, in which one field holds the key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

@@ -3,8 +3,6 @@
 Source: docs/reference/dumps.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 

@@ -6,8 +6,6 @@ Sources: etcd, api/etcdserverpb/rpc.proto (RangeResponse) and api/mvccpb/kv.prot
 Consul, command/kv/impexp/kvimpexp.go (``consul kv export``) and api/kv.go (its HTTP API).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Literal, cast
 

@@ -1,7 +1,5 @@
 """The export of a dump: scans become pages of records, which are encoded and written to a file atomically."""
 
-from __future__ import annotations
-
 import os
 import sys
 from codecs import BOM_UTF8

@@ -1,7 +1,5 @@
 """Detection and parsing of the input formats: JSON lines, a JSON array or object, and CSV with a header."""
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

@@ -3,8 +3,6 @@
 The functions raise ``BadRecord`` for input that cannot be stored. Source: docs/reference/dumps.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

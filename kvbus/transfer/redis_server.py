@@ -1,7 +1,5 @@
 """The connection to the Redis or Valkey server that ``kvbus load`` copies. It adapts redis-py and hides passwords."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The size of each key is checked before its value is read, so that memory use does not depend on the source's data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ and limits the number of all other items.
 Source: RFC 8949; PROTOCOL.md, "Body" and "Limits and safety".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, lru_cache, partial

@@ -1,7 +1,5 @@
 """Encodes the replies to completed client calls. Source: PROTOCOL.md, "Reply"."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import chain
 from operator import itemgetter

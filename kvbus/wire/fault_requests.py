@@ -1,7 +1,5 @@
 """Parsing and validation of fault-injection requests. Source: ADMIN_PROTOCOL.md, "Fault injection"."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Literal, NamedTuple, cast

@@ -6,8 +6,6 @@ sender therefore splits a large message into fragments, and the receiver reports
 Source: PROTOCOL.md and PEER_PROTOCOL.md, "Slow links".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 

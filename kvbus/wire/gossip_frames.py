@@ -1,7 +1,5 @@
 """The binary encoding of gossip digests. Source: PEER_PROTOCOL.md, "Gossip"."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256

@@ -3,8 +3,6 @@
 They are apart from the other peer frames, so that importing a mode does not load pydantic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated

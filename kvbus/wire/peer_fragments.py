@@ -1,7 +1,5 @@
 """Fragments on a peer link, whose timestamps measure congestion. Source: PEER_PROTOCOL.md, "Slow links"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import inf
 from struct import Struct

@@ -7,8 +7,6 @@ leaves any other body to it.
 Source: PROTOCOL.md, "Direct gets"; RFC 8949, section 3.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

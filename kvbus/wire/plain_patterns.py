@@ -4,8 +4,6 @@ A pattern for a number or a size has two groups: an argument that is part of the
 that byte. The patterns need ``re.DOTALL``.
 """
 
-from __future__ import annotations
-
 from kvbus.wire.cbor import BYTES
 
 _TEXT = 0x60

@@ -6,8 +6,6 @@ and no optional fields. The result equals the decoder's. Any other body is left 
 Source: RFC 8949, section 3.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvbus.wire.plain_patterns import ANY_NUMBER, BYTES_HEAD

@@ -6,8 +6,6 @@ an optional ``ks``, ``key`` and ``value``. The results equal the library's. Any 
 Source: RFC 8949, section 3.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

@@ -3,8 +3,6 @@
 Every group sends heartbeats, so all heartbeats to one peer share a frame. The same applies to heartbeat responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from struct import Struct, pack, unpack_from
 from struct import error as struct_error

@@ -4,8 +4,6 @@ Most of a flood is refused, so decoding its requests would leave no time to serv
 the usual order of fields is therefore only matched against a pattern.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container
 from typing import cast

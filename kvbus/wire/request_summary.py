@@ -4,8 +4,6 @@ A refusal must stay cheap, so only both ends of a long request are searched. The
 ``keys`` are among the first fields, where the Python clients put them, and if no key or value imitates these fields.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Validation of the fields of a ``txn`` request. Source: PROTOCOL.md, "Transactions"."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

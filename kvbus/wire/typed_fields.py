@@ -1,7 +1,5 @@
 """The wire form of collections and edits, and its validation. Source: PROTOCOL.md, "Typed keyspaces"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 

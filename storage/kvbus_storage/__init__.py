@@ -1,7 +1,5 @@
 """Storage engines that implement :class:`kvbus.ports.engine.Engine`; the formats are described in ``FORMATS.md``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvbus.ports.disk import Disk

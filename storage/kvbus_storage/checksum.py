@@ -3,8 +3,6 @@
 Source: RFC 3720, appendix B.4.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detection of a full disk. A full disk makes an engine read-only, whereas any other disk error stops the engine."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from errno import EDQUOT, EFBIG, EMFILE, ENFILE, ENOSPC
 

@@ -3,8 +3,6 @@
 An engine cannot see another engine's data, so without these checks the node would appear to be empty.
 """
 
-from __future__ import annotations
-
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import Disk
 from kvbus_storage.log.format import segment_number

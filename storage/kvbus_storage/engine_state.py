@@ -6,8 +6,6 @@
        └────any other disk error──▶ stopped permanently
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from types import TracebackType

@@ -3,8 +3,6 @@
 Source: FORMATS.md, the table of files.
 """
 
-from __future__ import annotations
-
 from re import compile as compile_pattern
 
 _NUMBER = compile_pattern(r"[0-9]{8}|[1-9][0-9]{8,}")

@@ -1,7 +1,5 @@
 """Errors raised while decoding the on-disk formats."""
 
-from __future__ import annotations
-
 
 class FormatError(ValueError):
     """The bytes do not match the format in FORMATS.md."""

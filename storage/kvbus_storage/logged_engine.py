@@ -1,7 +1,5 @@
 """The base class of all engines, which exposes their LSNs, read-only state and Raft logs."""
 
-from __future__ import annotations
-
 from kvbus.core.types import Lsn
 from kvbus.store.disk_reserve import DiskReserve
 from kvbus_storage.engine_state import EngineState

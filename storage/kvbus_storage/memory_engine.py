@@ -1,7 +1,5 @@
 """The engine that keeps all data in memory, with a commit log on disk."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic

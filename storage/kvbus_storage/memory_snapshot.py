@@ -1,7 +1,5 @@
 """Snapshots of the memory engine. They share its memtable, so taking one copies nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The memtable, which combines a dict for point reads with a lazily sorted key index for scans."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A k-way merge of sorted runs that keeps only one chunk of each run in memory. This module performs no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 

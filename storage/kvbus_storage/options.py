@@ -1,7 +1,5 @@
 """The tuning options of the storage engines."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal

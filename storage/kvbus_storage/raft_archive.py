@@ -6,8 +6,6 @@ holds one *chunk* of consecutive entries, and its name describes the chunk, so s
 Source: FORMATS.md, "Raft archive"; the interface, :class:`kvbus.ports.raft_log.EntryArchive`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """The in-memory log and state of one Raft group."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvbus.ports.raft_log import HardState

@@ -12,8 +12,6 @@ entries remain in memory, so that they can be sent to lagging replicas. If the e
 Source: FORMATS.md, "Log record"; the interface, :mod:`kvbus.ports.raft_log`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

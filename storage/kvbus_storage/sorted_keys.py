@@ -1,7 +1,5 @@
 """A lazily sorted set of keys, which sorts a small partition only when it is scanned."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The fsyncs that an engine runs in the background, one at a time and in order."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The tombstone (deletion marker) that replaces the record of a deleted key."""
 
-from __future__ import annotations
-
 from typing import Final
 
 TOMBSTONE: Final = bytes(bytearray(b"\0kvbus removed\0"))

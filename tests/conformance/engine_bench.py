@@ -1,7 +1,5 @@
 """The base class of the engine conformance suites."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from kvbus.ports.engine import Engine

@@ -3,8 +3,6 @@
 A plug-in's tests subclass :class:`EngineSuite` and implement the methods that open and abandon the engine.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.columns import pack_column

@@ -1,7 +1,5 @@
 """Engine conformance tests for purges, flushes and compactions. Maintenance must never change what reads return."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -3,8 +3,6 @@
 A plug-in's tests subclass :class:`ModeSuite` and implement :meth:`ModeSuite.plugin`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from functools import partial
 from random import Random

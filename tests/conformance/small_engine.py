@@ -1,7 +1,5 @@
 """Engine options that make a few writes cause flushes and compactions."""
 
-from __future__ import annotations
-
 from kvbus_storage.options import EngineOptions
 from tests.conformance.engine_bench import OLD_S
 

@@ -1,7 +1,5 @@
 """The engine conformance suite, run for every engine and disk implementation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import cast

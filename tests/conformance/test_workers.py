@@ -1,7 +1,5 @@
 """Conformance tests for the process worker of a real node and the inline worker of the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """The conformance tests of the time index, which must give the same results with and without an engine's support."""
 
-from __future__ import annotations
-
 from math import inf
 from random import Random
 

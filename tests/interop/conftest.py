@@ -1,7 +1,5 @@
 """Fixtures for a shared cluster and for the JavaScript and C clients that connect to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

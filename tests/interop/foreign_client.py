@@ -9,8 +9,6 @@ prints all replies since the previous empty line in order of arrival. Each reply
 reply]``, in which bytes appear as ``{"hex": …}``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

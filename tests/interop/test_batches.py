@@ -1,7 +1,5 @@
 """Protocol conformance of the multi-key operations mget, mput and scan."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from tests.interop.foreign_client import ForeignClient, Reply, bytes_of, error_of, tagged

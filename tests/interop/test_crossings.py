@@ -1,7 +1,5 @@
 """Clients in three languages share keys, siblings and contexts, each through a different node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Replies that clients in other languages get from the only surviving node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Replies that clients in other languages get while a replica hangs."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

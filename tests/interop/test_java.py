@@ -1,7 +1,5 @@
 """The Java client, whose Jackson writes maps of indefinite length."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

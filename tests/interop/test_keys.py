@@ -1,7 +1,5 @@
 """Clients in other languages authenticate to a secured cluster with ZeroMQ's CURVE options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

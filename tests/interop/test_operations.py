@@ -1,7 +1,5 @@
 """Protocol conformance of single-key operations, in two languages and on every socket type."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """Ordering guarantees for pipelined requests."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from tests.interop.foreign_client import ForeignClient, request_line, values_of

@@ -1,7 +1,5 @@
 """Key placement as PROTOCOL.md specifies it, checked with the Node.js client's own hash implementation."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 from typing import cast

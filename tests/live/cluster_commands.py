@@ -1,7 +1,5 @@
 """Running a command against a real cluster."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from typing import Any

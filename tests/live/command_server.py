@@ -4,8 +4,6 @@ Each command still runs in its own process, with real arguments, environment, st
 commands nor the nodes that they start have capabilities.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import json

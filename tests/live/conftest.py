@@ -4,8 +4,6 @@
 tests in which no node may fail, and keeps the same processes for the whole session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ After each batch it prints the latest durable sequence number and the counts of 
 ``engine_process.py FOLDER``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

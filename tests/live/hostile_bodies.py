@@ -1,7 +1,5 @@
 """Generators of invalid request bodies, grouped by the rule that they break. A seed determines the output."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf, nan
 from random import Random

@@ -8,8 +8,6 @@ internal error. To run it for longer than the tests do::
 ``KVBUS_FUZZ_SEED`` repeats the requests of an earlier run.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from contextlib import suppress

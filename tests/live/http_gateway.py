@@ -1,7 +1,5 @@
 """A gateway that runs in a thread of the test process, and a small HTTP client for it."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

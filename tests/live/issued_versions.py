@@ -1,7 +1,5 @@
 """Track the versions returned by puts, to check that no version of a key is issued twice."""
 
-from __future__ import annotations
-
 from kvbus.plugins import token_dots
 
 Dot = tuple[int, int, int]

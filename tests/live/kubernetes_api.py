@@ -3,8 +3,6 @@
 There is no kubelet, so pods and volume claims are created and deleted, but no container runs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -4,8 +4,6 @@ Usage: ``loading_process.py FOLDER MEMORY_BYTES KEYS``. Each output line has the
 its memory use. The last phase is ``done``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

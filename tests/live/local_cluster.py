@@ -1,7 +1,5 @@
 """The launcher of real node processes on loopback, for the tests and the benchmarks."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

@@ -1,7 +1,5 @@
 """The allocation of free local ports for tests and benchmarks, and the simulation of ports that are in use."""
 
-from __future__ import annotations
-
 import atexit
 import socket
 from collections.abc import Iterator

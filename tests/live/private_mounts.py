@@ -4,8 +4,6 @@ A helper process holds a mount namespace and dies with the test, as does every c
 namespace. When the last of these processes exits, the kernel removes the mounts and their loop devices.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A real Prometheus server for tests."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The gateway as a process, and the Redis clients that the tests run against it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

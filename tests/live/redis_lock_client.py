@@ -3,8 +3,6 @@
 It prints a line when it is ready, and finally its results as JSON. Any failed call ends it with a traceback.
 """
 
-from __future__ import annotations
-
 import json
 import select
 import sys

@@ -1,7 +1,5 @@
 """Small file systems for nodes, and a writer that keeps writing while they fill."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

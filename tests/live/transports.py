@@ -1,7 +1,5 @@
 """Helpers that run a cluster's transports in one process, with real loopback sockets but no nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any

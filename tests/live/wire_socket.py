@@ -1,7 +1,5 @@
 """A raw ZeroMQ and CBOR client, which can send anything that a foreign client or an attacker could."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 from time import monotonic

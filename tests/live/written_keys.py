@@ -4,8 +4,6 @@ Each sequence number maps to one small change: usually a put, sometimes a purge 
 stores its number under ``LAST``, so that a reader can tell how far the writer got.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvbus.ports.engine import Engine

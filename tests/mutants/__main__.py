@@ -1,7 +1,5 @@
 """``python -m tests.mutants [NAME...]`` injects each bug and reports which test, plan or seed detects it."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

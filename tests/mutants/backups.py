@@ -1,7 +1,5 @@
 """Mutants of the retention of backups and of the salvage after a lost quorum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvbus.backup.catalog import Catalog

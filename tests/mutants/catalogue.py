@@ -4,8 +4,6 @@ Each mutant must be detected by the campaign or by the test that it names. An un
 checks.
 """
 
-from __future__ import annotations
-
 from tests.mutants import (
     backups,
     clients,

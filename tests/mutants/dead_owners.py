@@ -1,7 +1,5 @@
 """Mutants of the sloppy quorum, hinted handoff and tombstone garbage collection."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from kvbus.core.types import NodeIndex

@@ -1,7 +1,5 @@
 """Mutants of change feeds, which the feed workload must detect."""
 
-from __future__ import annotations
-
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.raft import history
 from kvbus_modes.cp.raft.history import Histories

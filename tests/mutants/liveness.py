@@ -1,7 +1,5 @@
 """Mutants that stop serving while one member stays faulty. The liveness theme or a test detects each."""
 
-from __future__ import annotations
-
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.cluster.growth import keeps_quorums
 from kvbus.consensus.group import Group

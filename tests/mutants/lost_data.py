@@ -1,7 +1,5 @@
 """Mutants of the rules for lost data. Each breaks one invariant of the table of fates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.core.topology.document import Document

@@ -1,7 +1,5 @@
 """Mutants of rebalancing."""
 
-from __future__ import annotations
-
 from kvbus.consensus.log import GroupLog
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus_modes.ap.replica.ownership import Ownership

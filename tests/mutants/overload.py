@@ -1,7 +1,5 @@
 """Mutants that collapse under overload. They lose no data, so only the checkers of the overload theme detect them."""
 
-from __future__ import annotations
-
 from kvbus.core import pacing
 from kvbus.node.flow_control.flow import Flow
 from kvbus.node.flow_control.window import Window

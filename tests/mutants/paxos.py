@@ -1,7 +1,5 @@
 """The textbook bugs of Paxos."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kvbus.cluster.paxos import Paxos

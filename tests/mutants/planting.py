@@ -5,8 +5,6 @@ seems to catch the bug. The helpers therefore refuse a replacement with another 
 every exception that a replacement raises itself, even if kvbus handles that exception.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import traceback

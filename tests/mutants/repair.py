@@ -1,7 +1,5 @@
 """Bugs that leave a Merkle tree stale, or that trust the time index instead of the trees."""
 
-from __future__ import annotations
-
 from kvbus.node import shutdown_state
 from kvbus_modes.ap.repair.reconciliation import Reconciler
 from tests.mutants.planting import Mutant, replace_function, replace_method

@@ -1,7 +1,5 @@
 """Mutants of the rules that notice a node which has gone back in time."""
 
-from __future__ import annotations
-
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
 from kvbus.core.topology import changes, lineage

@@ -1,7 +1,5 @@
 """Bugs in the code that decides what must wait for an fsync in flight."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

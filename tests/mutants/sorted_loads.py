@@ -1,7 +1,5 @@
 """Bugs that make a sorted load differ from ordinary writes."""
 
-from __future__ import annotations
-
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.cp.raft.snapshots import Snapshots
 from kvbus_storage.lsm import ingestion

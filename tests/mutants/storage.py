@@ -1,7 +1,5 @@
 """Mutants of the LSM engine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf

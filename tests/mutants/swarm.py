@@ -1,7 +1,5 @@
 """Mutants that restore past kvbus bugs. Each needs a feature combination that only the swarm theme generates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from unittest.mock import patch

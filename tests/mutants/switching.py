@@ -1,7 +1,5 @@
 """Mutants that each remove one rule of the freeze with which a keyspace is switched to another mode."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvbus.core.topology import switch

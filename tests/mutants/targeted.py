@@ -1,7 +1,5 @@
 """Mutants that were designed with knowledge of the implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of transactions, which the bank workload must detect."""
 
-from __future__ import annotations
-
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.requests import counters, transactions
 from kvbus_modes.cp.requests.dispatch import Dispatcher

@@ -1,7 +1,5 @@
 """The trial of one mutant. It needs a process of its own, because an injected bug cannot be removed."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Sequence

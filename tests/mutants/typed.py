@@ -1,7 +1,5 @@
 """Mutants of typed keyspaces. Each is a simpler merge rule that looks plausible, and the typed workload refutes it."""
 
-from __future__ import annotations
-
 from kvbus_modes.ap.coordinator import typed_rules
 from kvbus_modes.ap.versions import typed
 from kvbus_modes.ap.versions.record import decode_record

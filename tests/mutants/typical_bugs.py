@@ -1,7 +1,5 @@
 """Mutants that model typical programming mistakes and known bugs of other stores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants of watch notifications."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from kvbus.core.change_log import ChangeLog

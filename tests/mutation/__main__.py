@@ -1,7 +1,5 @@
 """Mutation testing of the safety kernel: make one small change at a time, in memory, and report if no test fails."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import multiprocessing

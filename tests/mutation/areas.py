@@ -1,7 +1,5 @@
 """The safety kernel: the files in which a wrong decision can lose data, return a wrong result or admit a stranger."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

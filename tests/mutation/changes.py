@@ -1,7 +1,5 @@
 """The lines of a file that have changed since a commit."""
 
-from __future__ import annotations
-
 import subprocess
 from difflib import SequenceMatcher
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs collected tests in a forked process, because a mutation can corrupt any state, loop forever or fill memory."""
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import os

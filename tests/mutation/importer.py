@@ -1,7 +1,5 @@
 """An import hook that loads instrumented code. The files on disk stay unchanged."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from importlib.abc import MetaPathFinder

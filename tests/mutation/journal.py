@@ -1,7 +1,5 @@
 """The results so far, in a file, so that an interrupted or repeated run does only the remaining work."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

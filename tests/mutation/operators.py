@@ -15,8 +15,6 @@ delete    A call, or an assignment to an attribute, is skipped.
 ========  ==================================================================
 """
 
-from __future__ import annotations
-
 import ast
 import operator
 import re

@@ -4,8 +4,6 @@ A control run with all switches off records each test's CPU time and the mutatio
 one mutation on and runs the tests that reach it, the cheapest first.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Fixtures shared by the simulator tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy

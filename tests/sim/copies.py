@@ -1,7 +1,5 @@
 """Helpers that store records directly in a node's replica, as if earlier writes had created them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.core.placement.ring import key_hash, partition_of

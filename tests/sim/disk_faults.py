@@ -1,7 +1,5 @@
 """Corrupt and stalled disks for simulated nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.errors import CorruptionError

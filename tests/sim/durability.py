@@ -1,7 +1,5 @@
 """Helpers that find out which data would survive if every node lost power now."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.plugins import engine_plugin

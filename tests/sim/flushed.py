@@ -1,7 +1,5 @@
 """Simulated clusters whose data has been flushed to tables."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.core.keyspace import Keyspace

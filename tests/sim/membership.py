@@ -1,7 +1,5 @@
 """A simulated cluster with known keys in both modes, for tests of membership changes."""
 
-from __future__ import annotations
-
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from tests.sim.node_requests import order

@@ -1,7 +1,5 @@
 """Simulated links between nodes. Messages arrive in order and at most once, and tests can inject faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

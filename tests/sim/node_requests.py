@@ -1,7 +1,5 @@
 """Single requests to simulated nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

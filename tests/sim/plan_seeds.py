@@ -7,8 +7,6 @@ A run is *late* if its only flaw is that calls of a liveness plan succeeded afte
 run is reported, but only a failed run makes the command exit with status 1.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """A helper for tests in which a lagging CP member needs a snapshot."""
 
-from __future__ import annotations
-
 from kvbus_modes.cp.raft import log_budget
 from kvbus_storage import raft_archive
 

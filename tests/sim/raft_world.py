@@ -1,7 +1,5 @@
 """A simulator for one Raft group. Disks can lose unsynced data, and invariants are checked after every step."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for tests that inject faults while a replica moves from its source to its target."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.core.keyspace import Keyspace

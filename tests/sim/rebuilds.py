@@ -1,7 +1,5 @@
 """Helpers that replace a simulated node's disk and wait for the rebuild."""
 
-from __future__ import annotations
-
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.worlds import settled_world

@@ -5,8 +5,6 @@ cases also corrupt the bytes. The gateway must not crash or hang, and its output
 every request must get exactly one reply.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from random import Random, randrange

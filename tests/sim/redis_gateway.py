@@ -1,7 +1,5 @@
 """A Redis gateway without sockets, in front of a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Expected replies and injected errors for tests of the Redis gateway."""
 
-from __future__ import annotations
-
 import re
 
 from tests.sim.redis_gateway import Error

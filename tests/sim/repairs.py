@@ -1,7 +1,5 @@
 """Helpers that fill, repair and compare AP replicas."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus_modes.ap.repair.anti_entropy import ANTI_ENTROPY_JOB

@@ -1,7 +1,5 @@
 """Restarts of simulated nodes, with or without their data."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from kvbus.sim.disk import MemoryDisk

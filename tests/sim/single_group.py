@@ -1,7 +1,5 @@
 """A simulated cluster with one Raft group."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from kvbus.consensus.group import Group

@@ -1,7 +1,5 @@
 """``python -m tests.sim.tiered_seeds FIRST LAST`` runs swarm seeds and counts those that reach tiered compactions."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from unittest.mock import patch

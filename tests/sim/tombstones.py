@@ -1,7 +1,5 @@
 """The grace period and the record counts for tests of tombstone collection."""
 
-from __future__ import annotations
-
 from kvbus.sim.world import World
 
 GRACE_SECONDS = 4.0

@@ -1,7 +1,5 @@
 """Watches on simulated clusters, through the client or through the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """No file contains a package index URL or a machine-specific path, because neither works on other machines."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """docs/reference/configuration.md lists every setting with its default."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Coding conventions that apply to the whole repository."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

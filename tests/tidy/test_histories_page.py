@@ -1,7 +1,5 @@
 """The examples in docs/reference/histories.md run and print the output shown, and its table lists every field."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

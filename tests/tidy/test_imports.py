@@ -1,7 +1,5 @@
 """The modules that a client must never load. The import-linter contracts in pyproject.toml enforce the layers."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Modules and packages are named after what they contain."""
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 

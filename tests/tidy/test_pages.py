@@ -1,7 +1,5 @@
 """The files, sections and pages that the documentation refers to exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pure packages use no clock, socket, file, thread or global randomness, and iterate deterministically."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """In CI, a skipped test fails, the seed is fixed and colour is off. Generated test files check each rule."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Access to the repository's files for the tidy tests, and formatting of rule violations."""
 
-from __future__ import annotations
-
 import ast
 import io
 import os

@@ -5,8 +5,6 @@ running nodes with the cluster's members. ``add`` and ``remove`` may therefore b
 must be idempotent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Protocol

@@ -5,8 +5,6 @@ variables that a node itself reads, so ``docker run -e KVBUS_NODE__NAME -e KVBUS
 command may be called twice for the same node, because the autoscaler cannot know what the command has done.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The local provider, which scales a cluster that ``kvbus cluster up`` has created on this machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Creates the driver and the clients of a backup or a restore from a command's connection to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.backup.driver import Driver, Endpoint

@@ -1,7 +1,5 @@
 """``kvbus backup``: back up a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """``kvbus backups``: list and verify backups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

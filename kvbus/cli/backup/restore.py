@@ -1,7 +1,5 @@
 """``kvbus restore``: write a backup into a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """``kvbus accept-loss``: continue without the data that the lost volumes had."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic, sleep
 from typing import Annotated, cast

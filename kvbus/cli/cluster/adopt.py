@@ -1,7 +1,5 @@
 """``kvbus adopt``: mark a restored or copied data directory. See :mod:`kvbus.node.backup.adoption`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

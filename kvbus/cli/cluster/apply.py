@@ -1,7 +1,5 @@
 """Shows, confirms and performs a plan for the keyspaces, for ``kvbus keyspace apply`` and ``kvbus cluster up``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
 

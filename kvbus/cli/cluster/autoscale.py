@@ -1,7 +1,5 @@
 """``kvbus autoscale``: add nodes when load is high and decommission them when it is low."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Estimates whether the nodes have the disk space for the replicas that a rebalance would move to them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

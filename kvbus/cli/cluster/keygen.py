@@ -1,7 +1,5 @@
 """``kvbus keygen``: create and rotate the credentials of a cluster and its clients."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

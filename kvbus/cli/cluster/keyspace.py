@@ -1,7 +1,5 @@
 """``kvbus keyspace``: list, add, change and drop the keyspaces of a running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from enum import StrEnum

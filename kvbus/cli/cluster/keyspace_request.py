@@ -1,7 +1,5 @@
 """The admin request that adds a keyspace or changes its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.cli.connection import ClusterConnection

@@ -1,7 +1,5 @@
 """``kvbus node`` and ``kvbus check-config``: run a node or validate its configuration file."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Switches a keyspace to another mode for ``kvbus keyspace set --mode``: describes the switch, confirms and runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """``kvbus changes``: print a change feed, with one line of JSON per batch."""
 
-from __future__ import annotations
-
 from base64 import b64decode, urlsafe_b64encode
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The single-key commands: ``kvbus put``, ``get``, ``delete``, ``cas``, ``incr`` and ``touch``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

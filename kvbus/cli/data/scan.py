@@ -1,7 +1,5 @@
 """``kvbus scan``: list the keys of a keyspace."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

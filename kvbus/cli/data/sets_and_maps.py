@@ -1,7 +1,5 @@
 """The commands for sets and maps: ``kvbus add``, ``remove``, ``members``, ``set-fields`` and ``fields``."""
 
-from __future__ import annotations
-
 from os import fsencode
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The ``kvbus txn`` command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from os import fsencode
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The text and JSON forms of sets and maps in the output of commands."""
 
-from __future__ import annotations
-
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json, readable
 

@@ -1,7 +1,5 @@
 """``kvbus watch``: print the current values of keys and then one line per change."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The demo's availability table: the replies that clients received in each situation, by keyspace mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rich.console import Console

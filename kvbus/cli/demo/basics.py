@@ -1,7 +1,5 @@
 """The first four steps of the demo. Each step checks its claims and returns its measurements."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The part of the demo's network partition in which a shopping cart, stored as a set, merges by itself."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 from kvbus.cli.demo.results import check

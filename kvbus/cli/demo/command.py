@@ -1,7 +1,5 @@
 """The ``kvbus demo`` command, which runs the tour in under a minute."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import perf_counter
 from typing import Annotated, Literal

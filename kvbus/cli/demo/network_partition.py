@@ -1,7 +1,5 @@
 """Step 5 of the demo: AP and CP keyspaces during a network partition, and convergence after it heals."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial

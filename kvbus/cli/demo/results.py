@@ -1,7 +1,5 @@
 """The measurements that demo steps return, and the checks that verify their claims."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic, perf_counter, sleep

@@ -1,7 +1,5 @@
 """``kvbus demo scale``: the cluster grows under high load and shrinks when the load drops."""
 
-from __future__ import annotations
-
 from time import monotonic, sleep
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """Step 8 of the demo: sloppy quorum and hinted handoff when all owners of a key are down."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from time import perf_counter
 from typing import cast

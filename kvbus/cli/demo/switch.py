@@ -1,7 +1,5 @@
 """Step 7 of the demo: the same network partition before and after a keyspace is switched from AP to CP."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from rich.console import Console

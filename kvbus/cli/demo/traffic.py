@@ -1,7 +1,5 @@
 """A load generator with an adjustable rate. It verifies that every read returns the latest write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from threading import Event, Thread
 from time import monotonic

@@ -1,7 +1,5 @@
 """Step 6 of the demo: a transaction that transfers money between two accounts."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 from kvbus.cli.demo.results import Measurement, check

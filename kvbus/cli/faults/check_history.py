@@ -1,7 +1,5 @@
 """``kvbus check-history``: check a recorded history. Source: docs/reference/histories.md, "The command"."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """``kvbus fault``: drop, delay, duplicate or hold the messages between nodes, or make a node hang."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, cast
 

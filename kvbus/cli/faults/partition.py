@@ -1,7 +1,5 @@
 """``kvbus partition`` and ``kvbus heal``: create network partitions and remove all injected faults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

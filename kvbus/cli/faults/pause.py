@@ -1,7 +1,5 @@
 """``kvbus pause`` and ``kvbus resume``: suspend and resume the process of a local node."""
 
-from __future__ import annotations
-
 from kvbus.cli.cluster.local import FolderOption, NameArgument, print_node_result
 from kvbus.cli.connection import listens
 from kvbus.cli.options import OutputOption

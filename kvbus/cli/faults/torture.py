@@ -1,7 +1,5 @@
 """``kvbus torture``: run fault-injection campaigns on simulated clusters."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``kvbus gateway``: serve the Redis protocol and HTTP."""
 
-from __future__ import annotations
-
 from asyncio import Event
 from enum import StrEnum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``kvbus check``: a cluster health check for scripts and monitoring."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The states of members and the problems of a cluster, as ``status``, ``top``, ``check`` and the console show them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Descriptions of the consistency guarantees of a keyspace, which follow from its mode and its R and W."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import cast
 

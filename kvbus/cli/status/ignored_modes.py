@@ -1,7 +1,5 @@
 """The warning about a mode in a configuration file that a switch of the keyspace overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 

@@ -1,7 +1,5 @@
 """The sizes of the keyspaces in the members' statistics, and the warnings about their quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, cast
 

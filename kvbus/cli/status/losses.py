@@ -1,7 +1,5 @@
 """The messages about lost data that ``check``, ``status``, ``top``, the console and ``accept-loss`` share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 

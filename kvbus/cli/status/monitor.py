@@ -1,7 +1,5 @@
 """A continuous survey of the cluster, which ``kvbus top`` and the web console display."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from time import monotonic, time

@@ -1,7 +1,5 @@
 """A sliding window of one node's ``stats``, from which rates and latencies are computed."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping

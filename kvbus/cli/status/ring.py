@@ -1,7 +1,5 @@
 """``kvbus ring``: partition ownership and its balance across the nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import cast

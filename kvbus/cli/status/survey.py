@@ -1,7 +1,5 @@
 """A survey of the cluster, which combines every member's statistics and its view of the other members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace

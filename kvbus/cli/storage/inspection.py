@@ -1,7 +1,5 @@
 """``kvbus inspect``: show the contents of storage files. Source: docs/operations/storage.md, "Inspecting files"."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``kvbus flush``, ``compact`` and ``repair``: trigger maintenance that nodes otherwise run automatically."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

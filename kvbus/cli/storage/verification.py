@@ -3,8 +3,6 @@
 Source: docs/operations/storage.md, "Verifying a data directory".
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``kvbus dump``: export a keyspace to a file that ``kvbus load`` can import."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager

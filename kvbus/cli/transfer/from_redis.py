@@ -1,7 +1,5 @@
 """``kvbus load redis://…``: copy a database of a running Redis or Valkey server."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """``kvbus load``: import the records of a file, or the keys of a Redis database, into a keyspace."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The progress bar of ``kvbus load``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

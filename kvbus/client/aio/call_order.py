@@ -5,8 +5,6 @@ of the later chunks are *deferred*. If a later call uses one of their keys, the 
 submitted first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from kvbus.client.api.operation import Operation

@@ -9,8 +9,6 @@ replies again after every send. When enough operations are queued to fill a fram
 the nodes can work while the caller issues more operations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The method runs in the caller until it first has to wait, and a task runs the re
 call that does not wait creates no task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Generator

@@ -1,7 +1,5 @@
 """The asyncio client's operation classes, and the futures that it returns to callers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from types import TracebackType

@@ -1,7 +1,5 @@
 """The distributed lock and semaphore of the asyncio client. A background task renews each lease."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The mirror of the asyncio client. A background task keeps it current."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

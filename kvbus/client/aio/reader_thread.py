@@ -1,7 +1,5 @@
 """``add_reader`` for an event loop that lacks it, such as the default loop of Windows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

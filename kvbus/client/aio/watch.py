@@ -1,7 +1,5 @@
 """The iterator that the asyncio client's ``watch`` and ``changes`` return."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress

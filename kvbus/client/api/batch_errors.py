@@ -1,7 +1,5 @@
 """Error handling for batches and pipelines, whose operations succeed or fail independently."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 

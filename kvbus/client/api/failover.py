@@ -4,8 +4,6 @@ The functions are generators that perform no I/O. They yield a :class:`Pause`, o
 returned for one attempt. The caller then sends back that attempt's outcome, which may be an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A *cursor* holds all positions, and the *origin* for which they are valid: the k
 Source: PROTOCOL.md, "Change feeds".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from struct import Struct, iter_unpack, pack

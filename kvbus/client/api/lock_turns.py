@@ -6,8 +6,6 @@ yielding for most of a round of turns, so that those who have waited longer go f
 while a client hands a lock or a permit from one of its waiters to the next.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import inf
 from typing import NamedTuple

@@ -6,8 +6,6 @@ without a poll. A local release frees its key in the same way. The queue only sa
 decides who holds it, so outdated knowledge costs no more than a conflict.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The identity of a node, which the handshake verifies."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A client operation, from its submission to its outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvbus.client.api.options import RequestParams

@@ -4,8 +4,6 @@ A write that the function makes through the client commits at once. If it change
 conflicts and runs the function again, which repeats the write until the deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from contextvars import ContextVar
 

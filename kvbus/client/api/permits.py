@@ -5,8 +5,6 @@ the latest permit of its *holder*, which is the calling task or thread. As with 
 permit may release that of another one.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from threading import RLock

@@ -11,8 +11,6 @@ out and sends back their results:
 The return value of the generator is the result of the call.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any, NamedTuple, NoReturn, cast

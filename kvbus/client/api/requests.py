@@ -1,7 +1,5 @@
 """Validation of the caller's arguments and construction of operations, shared by the clients and pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The logic of ``transact``, which runs a function and commits its writes if nothing that it read has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from inspect import isasyncgen, iscoroutine, isgenerator

@@ -1,7 +1,5 @@
 """A turn: the exclusive use of some keys by one call of a client, among its other calls of the same kind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextvars import ContextVar
 from typing import Literal

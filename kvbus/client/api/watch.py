@@ -16,8 +16,6 @@ A node's *change log* lists its recently written keys, and a *position* is a boo
 :mod:`kvbus.client.machine.watches` runs this logic over the client's connections.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The part of ``Mirror`` and ``AsyncMirror`` that performs no I/O."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from logging import getLogger

@@ -1,7 +1,5 @@
 """The options of a collection's methods."""
 
-from __future__ import annotations
-
 from kvbus.client.api.options import (
     CAS_OPTIONS,
     DELETE_OPTIONS,

@@ -1,7 +1,5 @@
 """The parts of a collection that perform no I/O, and the types that its methods return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from logging import getLogger
 from operator import methodcaller

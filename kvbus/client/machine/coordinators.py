@@ -3,8 +3,6 @@
 Operations with the same coordinator share one request, so fewer coordinators mean fewer and larger requests.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from random import Random

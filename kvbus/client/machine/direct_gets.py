@@ -7,8 +7,6 @@ request, so merging, read repair, hedging and errors stay in the nodes. Each fal
 the wasted requests rare while a fault or an overload lasts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """Cluster discovery. The client requests the topology at first use and whenever it may have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvbus.client.api.operation import Operation, OwnRequest

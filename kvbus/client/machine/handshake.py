@@ -5,8 +5,6 @@ Every new connection begins with a hello. The client sends nothing else until th
 Source: PROTOCOL.md, "Verifying node identity".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import cast
 

@@ -7,8 +7,6 @@ stays in flight. The copies of a write have the same id, so at most one of them 
 Source: Dean and Barroso, "The Tail at Scale".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

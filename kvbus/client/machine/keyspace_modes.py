@@ -1,7 +1,5 @@
 """The modes and settings of the keyspaces, as the client has learned them from ``hello``."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from functools import partial
 from typing import cast

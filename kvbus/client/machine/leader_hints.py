@@ -4,8 +4,6 @@ Any node accepts any write, so a stale hint costs only a forward. The first hint
 one write per group and second asks for the current leader. Source: PROTOCOL.md, "Routing to the leader".
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from kvbus.client.machine.node_selection import NodeLinks

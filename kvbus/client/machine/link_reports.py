@@ -4,8 +4,6 @@ A faulty node reports its healthy peers as faulty, so a single report proves lit
 reports of several nodes. Source: PROTOCOL.md, "Avoiding faulty nodes".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from kvbus.client.machine.node_selection import LinkReport

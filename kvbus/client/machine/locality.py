@@ -5,8 +5,6 @@ does not distort the result. A node that seems remote is measured once more with
 blocked when the hello arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.wire.cbor import dumps

@@ -16,8 +16,6 @@
   If the other node is blamed, is outdated or has lost most of its links, both ends must report the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from math import inf
 

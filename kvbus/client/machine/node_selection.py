@@ -1,7 +1,5 @@
 """The client's record of each node, and the choice of the node for a request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntFlag, auto

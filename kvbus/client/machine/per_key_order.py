@@ -15,8 +15,6 @@ A turn that blocks operations waits in the queue of its key, and then counts as 
 The operations of its own call run beside it. All other turns have their own lines (see :mod:`.turns`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Sequence
 from typing import Any, cast

@@ -7,8 +7,6 @@ therefore leaves the queue without being sent, and the following puts join the f
 A put that is already in flight cannot answer a get. Another client may have overwritten it before the get was issued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 

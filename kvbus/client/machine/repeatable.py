@@ -9,8 +9,6 @@ An AP keyspace refuses all these forms of a write, and a leader whose time is di
 then sent once, as the caller has issued it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """The retry policy: which errors are retried, on which node and after what delay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kvbus.client.api.operation import Operation

@@ -5,8 +5,6 @@ the waiting operations, and sends copies of its requests instead (see :mod:`.hed
 bypass the order. Operations that cannot be repeated, such as those of AP keyspaces, stay with the base class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial

@@ -4,8 +4,6 @@ A transaction for each key would cost ten times as much as a batch. An id is sto
 never split, so one id protects all keys of that partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from kvbus.client.api.operation import Operation

@@ -23,8 +23,6 @@ The I/O layer calls :meth:`ClientMachine.flush` after every loop iteration in wh
 A *flush* turns the queued operations into frames, and a *sweep* fails the operations whose deadline has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import filterfalse, repeat
 from math import inf

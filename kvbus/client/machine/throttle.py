@@ -6,8 +6,6 @@ retries, for each one that the nodes accept. The other operations fail without b
 Source: Beyer et al., "Site Reliability Engineering", chapter "Handling Overload".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import exp
 

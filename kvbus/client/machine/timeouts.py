@@ -1,7 +1,5 @@
 """The errors for operations that received no reply."""
 
-from __future__ import annotations
-
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import ClientOverloaded, Unreachable
 from kvbus.client.machine.node_selection import NodeLinks

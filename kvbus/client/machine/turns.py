@@ -16,8 +16,6 @@ not use up all turns, so a line must stand still for a minimum time before a tur
 transaction follows one that has not committed. That minimum does not protect a call with a much longer timeout.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ Small requests are neither counted nor held, because the limit on the number of 
 and the writes of each keyspace form separate *flows*, so that stalled writes hold up nothing else.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A node fails a whole request if one of its partitions is unavailable. The partit
 therefore get feeds of their own, whose failures do not interrupt the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple, cast

@@ -1,7 +1,5 @@
 """The blocking client. It sends, polls and receives in the calling thread and needs no event loop."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextvars import copy_context

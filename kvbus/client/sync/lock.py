@@ -1,7 +1,5 @@
 """The distributed lock and semaphore of the blocking client. A background thread renews each lease."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf

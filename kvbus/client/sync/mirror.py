@@ -1,7 +1,5 @@
 """The mirror of the blocking client. A background thread keeps it current."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The base class of the blocking clients, which implements their operations independently of the transport."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress

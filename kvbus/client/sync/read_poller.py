@@ -1,7 +1,5 @@
 """Waiting for readable sockets: poll(2), or select(2) on Windows, which has no poll."""
 
-from __future__ import annotations
-
 import select
 from time import sleep
 

@@ -1,7 +1,5 @@
 """The leader/followers pattern for threads that share a client: one thread polls the network for all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident, main_thread

@@ -1,7 +1,5 @@
 """The iterator that the blocking client's ``watch`` and ``changes`` return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import NoReturn, Self

@@ -1,7 +1,5 @@
 """Rotation through the IP addresses of a node's host name."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from kvbus.client.url import has_host_name

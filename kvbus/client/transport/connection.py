@@ -1,7 +1,5 @@
 """A DEALER socket for one node, and the monitor socket that reports its connection events."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Container, Iterator
 from errno import EBADF, ECONNRESET, EPIPE

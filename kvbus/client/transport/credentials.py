@@ -7,8 +7,6 @@ cases, the client reads the security mechanism from the node's ZMTP greeting.
 Source: the ZMTP 3.1 specification (rfc.zeromq.org/spec/37), "Greeting".
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """The interface through which ``from_url`` connects a client to the simulated cluster of a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The socket pool, which opens, closes, reads and writes connections on behalf of the state machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from random import random

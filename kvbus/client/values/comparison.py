@@ -4,8 +4,6 @@
 and a class's own ``__eq__`` can overlook a field. Models and dataclasses are therefore compared field by field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from datetime import datetime
 from decimal import Decimal

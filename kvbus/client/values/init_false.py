@@ -5,8 +5,6 @@ does not always show that, because a derived value can equal the default. ``__po
 after the stored values have been set, so that it replaces those that it derives.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ pydantic puts an iterator into such a field. A dump would exhaust it, so that ne
 would see its items.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from operator import is_

@@ -1,7 +1,5 @@
 """The JSON of the types that need pydantic. It has field names instead of aliases."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The models and dataclasses of a type, as pydantic's core schema describes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from dataclasses import fields as dataclass_fields

@@ -6,8 +6,6 @@ a record, so a copy counts as a new one. The items of a list cannot be matched i
 reordered them, so an unchanged list is kept whole.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The marker of an unfinished restore, which is a key in each target keyspace. Source: FORMAT.md of kvbus.backup."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A page of a backup, which holds rows in a form that is the same for all modes. Source: FORMAT.md of kvbus.backup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from struct import pack, unpack
 

@@ -5,8 +5,6 @@ all but the largest, as in lossy counting (Manku and Motwani, VLDB 2002). A coun
 exact for a key that was hot throughout.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 

@@ -1,7 +1,5 @@
 """The slow log: a node's recent slow or timed-out requests. It is kept only in memory, because it holds keys."""
 
-from __future__ import annotations
-
 from collections import deque
 from operator import attrgetter
 from typing import NamedTuple

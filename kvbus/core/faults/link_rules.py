@@ -14,8 +14,6 @@ The buffer for held frames is bounded, and a frame that does not fit is dropped.
 monotonic seconds.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from math import inf

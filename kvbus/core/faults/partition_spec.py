@@ -12,8 +12,6 @@ text                 meaning
 A node that is not listed on any side belongs to every side.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.errors import ConfigError

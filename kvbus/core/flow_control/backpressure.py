@@ -1,7 +1,5 @@
 """Backpressure, which keeps the writes for a slow peer from piling up in the memory of the sender or the peer."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 
 from kvbus.core.types import NodeIndex, NodeMask

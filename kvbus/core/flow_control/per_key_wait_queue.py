@@ -10,8 +10,6 @@ when it has all of them. Every queue is in order of arrival, so transactions can
 only checks, so the fenced transactions of a lock delay neither each other nor the lock's renewal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil, inf
 from typing import cast

@@ -4,8 +4,6 @@ While an engine is behind with its flushes or compactions, the budget is a rate 
 node's clients and its incoming transfers share that rate equally. Nothing else waits for it, so reads are not delayed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 

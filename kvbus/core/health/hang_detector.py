@@ -8,8 +8,6 @@ A peer that keeps answering late, or much later than its neighbours, is *slow*. 
 prefer other members.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Protocol

@@ -4,8 +4,6 @@ A stopped process or a blocked event loop receives nothing, so all its peers app
 notices such a pause by a timer that fires late. Raft and the judgements of health leave that time out.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 IDLE_SECONDS = 1.0

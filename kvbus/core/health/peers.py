@@ -13,8 +13,6 @@ Every choice of a peer uses :meth:`PeerHealth.rank`, directly or through :meth:`
 :meth:`PeerHealth.is_slow`. Only this package reads the masks behind the answers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

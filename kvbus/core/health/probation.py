@@ -4,8 +4,6 @@ A probe shows only that a member works now. Without a memory of its failures, ev
 with a flapping link as soon as it reconnects. Source: PEER_PROTOCOL.md, "Probation".
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Nodes judge their peers by this rule, and clients judge their own links. An obse
 itself finds all nodes equally late, and therefore none lagging. Source: PEER_PROTOCOL.md, "Hung peers".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -24,8 +24,6 @@ narrow     slow while congested                  ``NARROW_SECONDS``         Foll
 =========  ====================================  =========================  ==========================  =============
 """
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum
 
 DEFAULT_FAILURE_TIMEOUT_MS, MAX_FAILURE_TIMEOUT_MS = 1000, 20_000

@@ -3,8 +3,6 @@
 These requests are not idempotent, so the node remembers a sliding window of each peer's recent batch ids.
 """
 
-from __future__ import annotations
-
 from heapq import heappush, heappushpop
 
 from kvbus.core.types import NodeIndex

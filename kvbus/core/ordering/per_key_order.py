@@ -1,7 +1,5 @@
 """Per-key ordering for one client: an operation starts only after the previous one on its key has finished."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Iterator, Sequence
 from typing import Protocol

@@ -9,8 +9,6 @@ Paths are searched in the residual graph of the flow *partition → (partition, 
 exact: if it finds no path, no sequence of permitted moves exists.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

@@ -21,8 +21,6 @@ Epoch 1 is computed and not stored, so the result without a previous table must 
 Source: Cidon et al., "Copysets: Reducing the Frequency of Data Loss in Cloud Storage", 2013 (scatter width N - 1).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction

@@ -5,8 +5,6 @@ then the partitions halfway between them, and so on. Each of these subsets is ba
 the total load of all subsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from kvbus.core.placement.table import PlacedNode, Table, place

@@ -22,8 +22,6 @@ into Q bases. Feasibility is therefore known without a search, and the bound bel
 Source: Mirrokni, Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads", 2018 (the bound 1 + ε; here ε = 0.10).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass

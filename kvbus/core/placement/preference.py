@@ -7,8 +7,6 @@ and augmenting paths find it. N can differ between partitions while a cluster gr
 factor.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Hashable, Sequence
 from math import lcm

@@ -7,8 +7,6 @@ Source: PROTOCOL.md, "Routing"; DeCandia et al., "Dynamo", 2007, §4.2 and §6.2
 Each node is placed on the ring several times, as *virtual nodes*. The position of a virtual node is a *token*.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from itertools import chain

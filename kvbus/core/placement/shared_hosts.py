@@ -1,7 +1,5 @@
 """Detection of partitions that have several replicas on one host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from ipaddress import ip_address

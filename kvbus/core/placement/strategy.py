@@ -1,7 +1,5 @@
 """The entry point to placement, which selects the algorithm and caches its latest results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 

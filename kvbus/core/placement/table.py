@@ -23,8 +23,6 @@ it needs to bring every node between ⌊0.9·share⌋ and its bound.
 The result is deterministic. It depends neither on the order of ``members`` nor on the process's hash seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

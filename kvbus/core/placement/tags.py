@@ -3,8 +3,6 @@
 A keyspace's ``placement`` defines the *tag* of each key. Keys that have the same tag share a partition.
 """
 
-from __future__ import annotations
-
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.core.types import Partition
 

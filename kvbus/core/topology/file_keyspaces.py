@@ -5,8 +5,6 @@ file may omit such a keyspace, or describe it as it is or as it once was. Only t
 the files must agree on those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TypeGuard, cast

@@ -4,8 +4,6 @@ A cluster begins in the empty lineage. ``kvbus adopt`` moves a data directory in
 decides. Every id of a data directory has a different form in each lineage, so the nodes of two lineages share no id.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import NamedTuple
 

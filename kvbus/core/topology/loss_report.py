@@ -1,7 +1,5 @@
 """A cluster's lost data as clients and metrics see it. Source: PROTOCOL.md, "Lost data"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 

@@ -6,8 +6,6 @@ the directory is emptied, is restored or loses the end of its log. A record ther
 the same member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The description of a cluster member that all nodes share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The change sets a new intended placement. Rebalancing then adds one replica of a
 before and after each step intersect.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -7,8 +7,6 @@ receipt stores the last of these epochs that its leader knew. A restore with a l
 The list needs no clock. An entry concerns only the ids from before it, so it has no effect once those have expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ clients. Each function returns the next document, or its argument if the change 
 ===========  ======================================================================================================
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvbus.core.keyspace import CANCELLED, SWITCHED, DroppedKeyspace, Keyspace, space_of

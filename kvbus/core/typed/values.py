@@ -4,8 +4,6 @@ Inside a node, every value of a typed keyspace has this encoding. The request pa
 and the reply encoder removes it, so a client cannot forge a set or a map with a plain value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal

@@ -3,8 +3,6 @@
 Source: docs/guides/gateway.md, "Security".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """The ASGI application, which checks, routes and counts requests. The gateway and the web console both use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """Conditional requests: the headers ``If-Match`` and ``If-None-Match``. Source: RFC 9110, section 13."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

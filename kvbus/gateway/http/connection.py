@@ -1,7 +1,5 @@
 """The HTTP server: uvicorn's protocol, with limits on the number of connections and on clients that stall."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -3,8 +3,6 @@
 Source: docs/guides/gateway.md, "HTTP".
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import NamedTuple

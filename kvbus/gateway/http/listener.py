@@ -1,7 +1,5 @@
 """The listener for HTTP clients."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

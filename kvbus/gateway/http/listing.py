@@ -1,7 +1,5 @@
 """The operation that lists keys by prefix, one page per request."""
 
-from __future__ import annotations
-
 from starlette.responses import JSONResponse, Response
 
 from kvbus.client.replies import ScanEntry

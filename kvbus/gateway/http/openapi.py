@@ -1,7 +1,5 @@
 """The OpenAPI 3.1 description of the HTTP API, generated from the declarations of its operations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvbus import __version__

@@ -1,7 +1,5 @@
 """The declaration of an HTTP operation. Routing, argument checks and the OpenAPI description all follow from it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The forms that all HTTP responses share: errors, values in JSON, and the headers that protect browsers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from starlette.responses import JSONResponse

@@ -1,7 +1,5 @@
 """The operation that describes the cluster as one node sees it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import cast

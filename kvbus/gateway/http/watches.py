@@ -1,7 +1,5 @@
 """Watches as server-sent events. Source: the HTML standard, "Server-sent events"."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator

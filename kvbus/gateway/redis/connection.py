@@ -1,7 +1,5 @@
 """One client connection: it starts requests while there is room, and sends their replies in request order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence

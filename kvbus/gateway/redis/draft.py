@@ -1,7 +1,5 @@
 """A hash or a set that commands change in place, so that an edit costs time in proportion to the change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES

@@ -1,7 +1,5 @@
 """The reply to ``INFO``. The section ``Keyspace`` describes the data, and the others this gateway process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

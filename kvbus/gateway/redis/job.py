@@ -1,7 +1,5 @@
 """Jobs: the commands and transactions that wait for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

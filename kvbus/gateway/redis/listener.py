@@ -1,7 +1,5 @@
 """The listener for Redis clients."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncGenerator

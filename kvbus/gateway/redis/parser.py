@@ -7,8 +7,6 @@ checks first. Otherwise the byte is part of a string, and the parser skips the r
 that the cost does not depend on the content.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The glob-style patterns of ``SCAN`` and ``KEYS``."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

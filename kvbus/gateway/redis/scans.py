@@ -1,7 +1,5 @@
 """The commands that visit a whole keyspace: ``SCAN``, ``KEYS``, ``DBSIZE``, ``FLUSHDB`` and the counts of ``INFO``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from math import inf

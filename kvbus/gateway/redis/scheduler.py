@@ -9,8 +9,6 @@ it or for each other, as far as one commit can hold them, and this *group* share
 plain ``GET`` and ``SET`` commands that start in the same iteration of the event loop share their requests too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial

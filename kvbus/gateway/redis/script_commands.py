@@ -1,7 +1,5 @@
 """``EVAL``, its variants and ``SCRIPT``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import NoReturn

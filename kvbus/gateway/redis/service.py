@@ -1,7 +1,5 @@
 """The state that the connections of the Redis listener share."""
 
-from __future__ import annotations
-
 import resource
 from collections import defaultdict
 from itertools import count

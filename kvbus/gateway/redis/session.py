@@ -1,7 +1,5 @@
 """The state of one Redis client, and the dispatch of its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import isawaitable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The commands for handshakes, authentication, transactions and whole databases."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Mapping
 from time import time_ns

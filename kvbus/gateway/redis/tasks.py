@@ -1,7 +1,5 @@
 """The background tasks of the Redis listener."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 

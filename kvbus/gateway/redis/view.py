@@ -1,7 +1,5 @@
 """The view: a snapshot of some keys, on which commands run without any I/O and record their changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

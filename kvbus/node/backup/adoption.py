@@ -5,8 +5,6 @@ a copy, takes the members' addresses from its file and serves no clients. When a
 topology document that raises the revisions and records the lineage, which completes the adoption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

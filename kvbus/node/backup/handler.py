@@ -4,8 +4,6 @@ Before a pin (see :mod:`kvbus.ports.export`) is taken, the keyspace's mode *prep
 up to date. Each page is read in short *slices*, so that clients are served in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from math import ceil

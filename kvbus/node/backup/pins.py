@@ -1,7 +1,5 @@
 """Pins and their readers. A pin is a storage engine snapshot that a backup reads page by page."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

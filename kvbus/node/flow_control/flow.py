@@ -9,8 +9,6 @@ the rate of completions, for up to half a deadline. The growth must be longer or
 ends when its cause ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

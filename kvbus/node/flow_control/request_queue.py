@@ -11,8 +11,6 @@ so that one flooding client cannot lock out the others. At twice the limit, all 
 limit, a client could queue any number of requests by opening new connections.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import inf

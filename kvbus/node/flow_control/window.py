@@ -4,8 +4,6 @@ Started work can only succeed or time out, and it delays other clients at the re
 the request queue, where clients take turns and a refusal is definite.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.core.request import DEADLINE_SHARE

@@ -5,8 +5,6 @@ frozen, the gate holds new requests, reads included. The node is *drained* when 
 When the freeze ends, the held requests run in whichever mode the keyspace then has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from math import ceil, inf

@@ -6,8 +6,6 @@ and the cancellation of the switch after ``LEASE_SECONDS`` without a request.
 The requests name a record by its *partition key*, which is its engine key without the keyspace's number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -3,8 +3,6 @@
 A node answers from its own replicas. They may lag, but they have applied only committed entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 

@@ -6,8 +6,6 @@ node. The client therefore always sees the newest state, and late or duplicate n
 Each reply has a *position* in the node's log of recent changes. The client's next request resumes from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import count
 from math import inf

@@ -4,8 +4,6 @@ The cost of a write depends on the number of distinct prefix lengths, not on the
 are bit masks, which keeps a waiting watch small.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ node's fsyncs finish late. The interrupt has to wait for the worker, and so does
 wakes up.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ When an fsync fails, Linux marks the dirty pages as clean and keeps them. A late
 succeeds without storing them. Only a read that bypasses the cache shows the difference.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from errno import EIO

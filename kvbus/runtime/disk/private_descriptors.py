@@ -5,8 +5,6 @@ opening a file can fail at any time. Closing another file first does not help, b
 soon as a slot is free. On Linux, a thread can switch to a table of its own.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -5,8 +5,6 @@ for sockets, the commit log and the worker's files. Client connections can still
 Files are then read in a thread that has a private descriptor table.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import OrderedDict

@@ -12,8 +12,6 @@ If the file system does not report birth times, the ctime is used instead. On su
 directory looks like a copy.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -1,7 +1,5 @@
 """The thread that runs the engine's fsyncs, so that a slow disk does not block the event loop."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asynchronous writeback: start writing a file to disk without waiting for completion."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable

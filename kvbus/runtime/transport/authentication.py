@@ -7,8 +7,6 @@ If the handler does not respond, the handshake waits until it times out.
 Sources: the ZAP specification (rfc.zeromq.org/spec/27), ``ZMQ_ZAP_ENFORCE_DOMAIN`` in zmq_setsockopt(3).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from hashlib import sha256

@@ -4,8 +4,6 @@ ZeroMQ accepts all incoming data and can neither pause nor close a single connec
 the kernel to pause it (see kernel_connections.py). On other operating systems, clients are not throttled.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, deque
 from collections.abc import Callable

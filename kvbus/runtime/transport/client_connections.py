@@ -13,8 +13,6 @@ the old connection's first request. In a secured cluster, the serial number of t
 connections. Without credentials there is no such number, so the old connection counts as open until the new one closes.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 import zmq

@@ -3,8 +3,6 @@
 The request queue (:mod:`kvbus.node.flow_control.request_queue`) decides which requests belong to a tick.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from time import monotonic
 

@@ -4,8 +4,6 @@ Host names are resolved outside libzmq. In addition, libzmq permanently abandons
 error, such as a DEALER connecting to a PUB. The socket must then be connected again explicitly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

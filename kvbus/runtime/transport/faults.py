@@ -6,8 +6,6 @@ same way in a one-way partition. When segments or acknowledgements are lost, bot
 and a new connection needs both directions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 

@@ -7,8 +7,6 @@ of the handshake) is sent or answered during the partition. The link therefore r
 once both nodes have cleared the partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from time import monotonic
 

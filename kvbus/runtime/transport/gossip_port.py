@@ -1,7 +1,5 @@
 """The gossip transport, on ZeroMQ PUB/SUB. The topic of a message is the name of its receiver."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import zmq

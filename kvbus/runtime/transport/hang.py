@@ -1,7 +1,5 @@
 """The injected fault ``admin.hang``, which blocks the event loop and leaves all connections open."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from time import monotonic, sleep

@@ -9,8 +9,6 @@ The system calls go through ``ctypes.PyDLL``, which keeps the GIL. The ``socket`
 and a thread then waits 5 ms for it while the event loop is busy. A client can send 10 MB in that time.
 """
 
-from __future__ import annotations
-
 import sys
 from ctypes import PyDLL, byref, c_uint32, create_string_buffer, get_errno
 from errno import EBADF

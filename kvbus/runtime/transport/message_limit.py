@@ -7,8 +7,6 @@ more than the limit, while the node has taken no message from it and none is wai
 The question costs a system call for each descriptor, so the node asks only when its memory has grown.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import closing, suppress

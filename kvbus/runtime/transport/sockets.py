@@ -13,8 +13,6 @@
 - CONNECT_TIMEOUT, HANDSHAKE_IVL and RECONNECT_IVL_MAX bound how long a half-open connection can persist.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """Counts the bytes of replies that ZeroMQ may still hold. ZeroMQ's own high-water mark counts only messages."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import zmq

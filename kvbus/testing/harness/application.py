@@ -3,8 +3,6 @@
 time-machine moves the wall clock, and :mod:`kvbus.testing.time_functions` provides the monotonic clocks.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Detection of asyncio tasks that die unnoticed. asyncio reports such a task only if it is garbage-collected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 from io import StringIO

@@ -1,7 +1,5 @@
 """A gateway process that belongs to a cluster under test."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path

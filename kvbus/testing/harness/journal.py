@@ -1,7 +1,5 @@
 """The timeline that a failed simulated test prints: the application's calls, the faults and the warnings."""
 
-from __future__ import annotations
-
 import logging
 import reprlib
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Faults that the seed chooses. One is active at a time, so a majority of three or more nodes keeps working."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from logging import getLogger
 from random import Random

@@ -1,7 +1,5 @@
 """The fixture's implementation for real node processes, which listen on the loopback interface."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from random import Random

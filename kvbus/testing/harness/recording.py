@@ -1,7 +1,5 @@
 """A client wrapper that records operations and their outcomes in a history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, Self, Unpack, cast

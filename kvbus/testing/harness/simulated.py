@@ -1,7 +1,5 @@
 """The fixture's implementation for simulated clusters, which run in virtual time and are reproducible by seed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace

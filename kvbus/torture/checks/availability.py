@@ -1,7 +1,5 @@
 """The availability check: an operation must be answered if it can certainly reach the replicas that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Unpack
 

@@ -1,7 +1,5 @@
 """The checker of the bank workload. Every account starts at 0, so the accounts of one tag always add up to 0."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

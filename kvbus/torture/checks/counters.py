@@ -1,7 +1,5 @@
 """The checker ``metrics``: no counter of a node falls, and the counters agree with what the clients have seen."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -3,8 +3,6 @@
 Each put has a unique value, so a change identifies its write. Each key begins with a hash tag.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

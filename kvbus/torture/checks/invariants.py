@@ -1,7 +1,5 @@
 """Invariants of every mode and workload: nodes can restart, only expected errors occur, and operations complete."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Sequence
 
 from kvbus.core.topology.changes import pending_moves

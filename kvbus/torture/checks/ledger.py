@@ -3,8 +3,6 @@
 The set checker cannot do this, because its history records only single elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kvbus.testing.verdict import Verdict

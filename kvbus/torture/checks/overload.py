@@ -1,7 +1,5 @@
 """The checkers of overload runs: goodput during a spike, and latency and backlog after it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 from statistics import median

@@ -1,7 +1,5 @@
 """Raft safety invariants, which are checked by polling the internal state of the nodes throughout a run."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from functools import partial
 from typing import Protocol, cast

@@ -7,8 +7,6 @@ The clients send only requests that both modes accept. They use three kinds of k
 - A *counter* receives increments of distinct powers of four, so its value shows how often each of them has counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The comparison of the nodes' time indexes with full scans, throughout a run."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Every write stores a value in a *slot* of its key. A slot is a member of a set, 
 counter. Each increment of a counter changes another base-4 digit, so the total shows how often each one was counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf

@@ -1,7 +1,5 @@
 """The clients of a liveness run. They put, get, scan, watch and lock, and record how each attempt ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Generates the plan of a liveness run from a seed: the cluster, an operation and the fault that interrupts it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from random import Random

@@ -3,8 +3,6 @@
 This module has their exact conditions. CHECKERS.md, "Exemptions in liveness runs", states their effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from math import inf

@@ -1,7 +1,5 @@
 """The faults that a liveness run gives its victim, either for good or again and again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """One liveness run: the permanent fault, the requests while it lasts, the remedy and the final reads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

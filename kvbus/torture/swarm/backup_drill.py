@@ -4,8 +4,6 @@ The restore is interrupted, and the replacement's scheduled ``kvbus backup --kee
 nodes are only paused, so the run can continue with them after the drill.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ The backup code consists of *procedures*: generators that yield steps, such as a
 store. The driver performs each step and sends the result back to the generator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

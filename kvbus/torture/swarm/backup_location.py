@@ -4,8 +4,6 @@ The checker has one rule: a key that was in a complete backup stays restorable u
 cluster replaces it. It relies on the facts that the simulation knows, and not on the manifests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, cast

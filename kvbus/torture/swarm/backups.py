@@ -7,8 +7,6 @@ acknowledged CP write that is earlier in the chain.
 All backups go to one location with ``--keep``, and a disaster drill follows when the faults have ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """The ballast keyspace, with which a cluster fills its own disks."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import cast

@@ -1,7 +1,5 @@
 """The bank workload: clients transfer money between accounts that share a hash tag, and read them all at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The edits that an operator may make to a member's configuration file."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

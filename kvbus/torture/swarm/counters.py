@@ -1,7 +1,5 @@
 """The counter workload of a CP keyspace: each increment has an id, and clients repeat increments at random."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import cast

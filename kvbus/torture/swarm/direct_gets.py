@@ -3,8 +3,6 @@
 No network partition separates it from a node, so it can reach a deposed leader and that leader's successor at once.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.client.api import requests

@@ -1,7 +1,5 @@
 """Generates the plan of a swarm run from a seed: the cluster, the workloads, the admin commands and the faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The feed workload: clients write to a keyspace with a history, and consumers crash and resume from their cursors."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Clients write keys once, and may then touch them, delete them or let them expire
 elements to shared sets. In CP keyspaces, they compete for locks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace

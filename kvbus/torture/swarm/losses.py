@@ -1,7 +1,5 @@
 """Tracks the faults that destroy a replica, so that a run never destroys more than the cluster promises to survive."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

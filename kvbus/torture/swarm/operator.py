@@ -7,8 +7,6 @@ The operator never passes ``--force``. The cluster itself has to refuse a comman
 writes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from copy import deepcopy

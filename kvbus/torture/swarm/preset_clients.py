@@ -3,8 +3,6 @@
 A preset has no fault that may destroy an acknowledged write, so these checks have none of the swarm's exemptions.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from random import Random

@@ -5,8 +5,6 @@ meets such a member as soon as it starts. One further member may lag behind, and
 If one lags, the operator holds back all further faults until the node has learned of its rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial

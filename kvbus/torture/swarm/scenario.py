@@ -1,7 +1,5 @@
 """One swarm run: the workloads under faults, the recovery, a restart of all nodes, the final reads and the checks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The scratch keyspace, which the operator repeatedly adds and drops while a client writes to it."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Sends the requests of one keyspace to random nodes, over one connection per node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import cast

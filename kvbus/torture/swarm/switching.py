@@ -1,7 +1,5 @@
 """The keyspace ``switched``, whose mode the operator switches back and forth while clients use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf

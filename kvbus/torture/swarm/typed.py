@@ -1,7 +1,5 @@
 """The typed workload: clients update the counters, sets and maps of a typed keyspace through random nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

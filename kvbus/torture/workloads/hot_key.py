@@ -1,7 +1,5 @@
 """The workload of clients that queue puts and gets on one CP key, so that puts answer many of the gets."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.client.api import requests

@@ -3,8 +3,6 @@
 The keys change every few seconds, which keeps the linearizability search for each key short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

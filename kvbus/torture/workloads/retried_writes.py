@@ -1,7 +1,5 @@
 """The workload of a real client with ``retry_writes``, which loses some replies in addition to the plan's faults."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 

@@ -1,7 +1,5 @@
 """Scripts: generators that describe the sequential steps of a client in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import cast

@@ -4,8 +4,6 @@ Every put uses a new key, and each key is recorded as a set with one element. Ke
 because the set checker would report them as lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

@@ -20,8 +20,6 @@ A client adds an element to a shared key in one of three ways:
 A client sometimes starts several operations at the same instant, so that they are batched into shared frames.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple, cast

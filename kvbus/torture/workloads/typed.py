@@ -1,7 +1,5 @@
 """Draws random operations on counters, sets and maps, for simulated and for real clusters."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.torture.checks.typed import BASE, DIGITS, TypedOperation

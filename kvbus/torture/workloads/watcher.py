@@ -1,7 +1,5 @@
 """The watch workload, which checks that a watcher sees changes in order and ends with the final state of each key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import cast
 

@@ -10,8 +10,6 @@ A batch has one of three outcomes at any time:
 A response from a node that is no longer awaited is ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -4,8 +4,6 @@ When the timer fires, the mode checks every batch in flight. Wake-up times are r
 many batches share one check.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil, inf
 

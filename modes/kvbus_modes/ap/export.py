@@ -6,8 +6,6 @@ quorum includes at least one of the reconciled owners. An owner does not count i
 receiving the partition from a previous owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import count

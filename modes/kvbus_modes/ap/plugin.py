@@ -1,7 +1,5 @@
 """The plug-in that registers the AP mode."""
 
-from __future__ import annotations
-
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS, TYPED_OPERATIONS

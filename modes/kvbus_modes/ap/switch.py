@@ -1,7 +1,5 @@
 """The AP mode's part in switching a keyspace to another mode, or from another mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 from math import inf

@@ -14,8 +14,6 @@ replica whose log is the most recent, because that replica may hold acknowledged
 committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The CP mode's peer frames. Source: PEER_PROTOCOL.md, "CP frames"."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """The plug-in that registers the CP mode."""
 
-from __future__ import annotations
-
 from kvbus.ports.mode import ModeContext
 from kvbus_modes.cp.frames import FRAME_KINDS
 from kvbus_modes.cp.mode import CpMode

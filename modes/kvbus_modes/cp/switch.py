@@ -4,8 +4,6 @@ The switch reads each Raft group from one replica. That replica may lag, so the 
 entry that is proposed after all clients' writes have finished. A replica that has applied it has all those writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from struct import error as struct_error

@@ -15,8 +15,6 @@ Invariants:
 Source: FORMATS.md, "Log record".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from errno import EFBIG

@@ -6,8 +6,6 @@ segment.
 Source: FORMATS.md, "Segment header", "Log record", "Log base".
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct

@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Log record".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct, pack
 from struct import error as struct_error

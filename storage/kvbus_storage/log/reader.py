@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Log record".
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ file ``log-base``, called the log base. A *torn tail* is a final write that a cr
 Source: FORMATS.md, "Recovery".
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import closing

@@ -6,8 +6,6 @@ deleted by itself. This module performs no I/O.
 Source: FORMATS.md, "References to entries".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Log base".
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -7,8 +7,6 @@ or fsynced.
 Source: FORMATS.md, "Segment header".
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress

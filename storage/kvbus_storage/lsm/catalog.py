@@ -1,7 +1,5 @@
 """The set of live tables and the manifest that records it, like LevelDB's ``VersionSet``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress

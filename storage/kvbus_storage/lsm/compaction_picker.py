@@ -10,8 +10,6 @@ and have the limits of :mod:`.shape.tiers` instead. They too are levelled while 
 corrupt, because levelled compactions are smaller and can avoid a table.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A table's file may be deleted only after a log record and a manifest edit have b
 dropped keyspace would keep its space on a disk that has no free block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 

@@ -3,8 +3,6 @@
 The job runs in the worker process, so it reads the segment files instead of the node's memtable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 

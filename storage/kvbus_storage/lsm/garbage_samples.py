@@ -5,8 +5,6 @@ change, so each sample is read once and kept, and so is each lookup of its keys 
 only the blocks of new tables whose filters match a sampled key.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

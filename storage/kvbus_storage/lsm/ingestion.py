@@ -4,8 +4,6 @@ An *ingestion* verifies every block of external table files and rewrites them as
 the pages of a transfer as tables. See :mod:`kvbus.store.sorted_load` for its contract.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing

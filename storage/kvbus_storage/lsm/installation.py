@@ -1,7 +1,5 @@
 """Installation of background job results, and classification of failures as transient or fatal."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from traceback import clear_frames

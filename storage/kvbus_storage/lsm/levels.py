@@ -4,8 +4,6 @@ Level 0 consists of sorted runs, newest first. Every other level is a single run
 and do not overlap. The first run that contains a key has its newest version.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -21,8 +21,6 @@ starts only when the manifest edit is durable. :meth:`Maintenance.resume_after_s
 fsync.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ Invariants:
 Source: FORMATS.md, "Manifest".
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Manifest".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from re import compile as compile_pattern

@@ -4,8 +4,6 @@ The active memtable receives writes. Frozen (immutable) memtables wait to be flu
 incrementally.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The job can also recycle an obsolete log segment as the file for the next segment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from errno import EIO

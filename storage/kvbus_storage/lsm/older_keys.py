@@ -4,8 +4,6 @@ A compaction drops its tombstones only if no older table overlaps it. A table th
 ones seldom gets there, so the tombstones of a queue would fill that keyspace's quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Recovery of the LSM engine: read the manifest, open the tables, replay the log and clean up after a crash."""
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Reclamation for keyspaces near their quotas, whose garbage would otherwise keep them from taking new data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Range tombstones, which delete a range of keys in one operation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ never free large records that have been deleted or replaced with smaller ones. T
 garbage waits for a pause in the writes, because the entries that hide it fill their level and cause a compaction.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

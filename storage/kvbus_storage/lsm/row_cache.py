@@ -4,8 +4,6 @@ Eviction is first in, first out. A separate queue keeps the order of the keys, b
 is slow after many of its first entries have been deleted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from random import Random

@@ -4,8 +4,6 @@ The *depth* of level 0 is the number of its sorted runs that overlap. A rate is 
 time for each 64 KiB of writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple

@@ -5,8 +5,6 @@ earliest death of each block that it reads (``Table.deaths``) to that of the blo
 skip the other records.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from math import inf

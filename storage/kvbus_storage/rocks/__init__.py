@@ -1,7 +1,5 @@
 """The RocksDB engine, which requires the ``rocks`` extra."""
 
-from __future__ import annotations
-
 from kvbus.errors import ConfigError
 
 try:

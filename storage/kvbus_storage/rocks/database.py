@@ -4,8 +4,6 @@ The column family ``default`` maps engine keys to records. The column family ``n
 consists of the newest LSN and the Raft logs. A write changes both column families atomically.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

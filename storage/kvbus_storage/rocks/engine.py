@@ -1,7 +1,5 @@
 """The RocksDB engine. Uncommitted changes are kept in memory as an overlay on the database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter

@@ -3,8 +3,6 @@
 The binding uses one exception class for all errors, so they are classified by their text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from errno import EIO, ENOSPC

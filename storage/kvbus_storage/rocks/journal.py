@@ -5,8 +5,6 @@ together with the newest LSN, so a failed commit has nothing to roll back in the
 disk stops the journal permanently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from kvbus.core.types import Lsn

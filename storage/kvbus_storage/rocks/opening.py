@@ -1,7 +1,5 @@
 """Opening of the RocksDB engine in a subdirectory of the node's data directory."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path

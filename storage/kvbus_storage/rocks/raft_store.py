@@ -8,8 +8,6 @@
 Keys are big-endian, so that a group's keys are contiguous. Source: FORMATS.md, "RocksDB".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from struct import Struct
 from struct import error as struct_error

@@ -9,8 +9,6 @@ CRC-32C, a length, a type and the payload.
 Source: RocksDB's wiki, "Write Ahead Log File Format"; ``db/log_format.h``.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

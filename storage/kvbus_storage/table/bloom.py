@@ -5,8 +5,6 @@ A key is hashed once, and the same hash is used for every filter.
 Source: FORMATS.md, "Table"; Bloom, "Space/time trade-offs in hash coding with allowable errors" (1970).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import repeat

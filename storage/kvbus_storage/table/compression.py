@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Block".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Literal, cast

@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Table".
 """
 
-from __future__ import annotations
-
 import logging
 from array import array
 from bisect import bisect_left, bisect_right

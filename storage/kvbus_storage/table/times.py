@@ -5,8 +5,6 @@ The index has one *section* for each partition, because partitions that share a 
 Source: FORMATS.md, "Time index".
 """
 
-from __future__ import annotations
-
 import logging
 from array import array
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Human-readable inspection of a log segment, a table, a manifest or the file ``log-base``."""
 
-from __future__ import annotations
-
 from kvbus.errors import ConfigError
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Damage, Inspection

@@ -3,8 +3,6 @@
 The inspection shows each change (edit) and the resulting state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvbus.core.keyspace import engine_key_text

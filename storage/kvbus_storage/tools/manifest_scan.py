@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Manifest".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Helpers that build the per-file reports of a verification."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import NamedTuple

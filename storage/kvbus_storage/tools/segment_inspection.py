@@ -1,7 +1,5 @@
 """Human-readable inspection of a log segment."""
 
-from __future__ import annotations
-
 from kvbus.core.keyspace import engine_key_text
 from kvbus.ports.disk import ReadFile
 from kvbus.ports.engine_tools import Cell, Inspection, Listing

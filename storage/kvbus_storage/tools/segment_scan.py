@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Recovery".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvbus.ports.disk import ReadFile

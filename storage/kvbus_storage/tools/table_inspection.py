@@ -1,7 +1,5 @@
 """Human-readable inspection of a table."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.core.keyspace import engine_key_text

@@ -3,8 +3,6 @@
 Source: FORMATS.md, "Table".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from math import exp

@@ -5,8 +5,6 @@ Recovery stops at the first corruption, whereas verification checks every file.
 Source: FORMATS.md, "Recovery" and "Manifest".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise

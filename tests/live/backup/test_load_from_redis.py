@@ -1,7 +1,5 @@
 """``kvbus load redis://…`` against a Redis server on loopback."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The CLI's commands, JSON output and exit codes, tested against a real three-node cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

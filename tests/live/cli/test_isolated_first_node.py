@@ -1,7 +1,5 @@
 """Commands whose first address is that of a node that a network partition has isolated."""
 
-from __future__ import annotations
-
 import json
 import re
 from threading import Barrier

@@ -1,7 +1,5 @@
 """``kvbus keyspace apply`` and ``kvbus cluster up --mode`` on node processes with data."""
 
-from __future__ import annotations
-
 from kvbus.client import Client
 from tests.live.local_cluster import local_cluster, run_kvbus
 

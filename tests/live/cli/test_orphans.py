@@ -1,7 +1,5 @@
 """Child processes never outlive the command or test run that started them, however it exits."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A killed node may briefly keep its ports if its main thread has exited while another thread waits for the disk."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

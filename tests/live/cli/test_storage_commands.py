@@ -1,7 +1,5 @@
 """``kvbus flush``, ``compact`` and ``verify`` against real nodes with real files."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

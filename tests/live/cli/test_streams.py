@@ -1,7 +1,5 @@
 """Commands with closed, full or unread standard streams print at most one error line and no traceback."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

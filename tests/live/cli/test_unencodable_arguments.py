@@ -1,7 +1,5 @@
 """Commands handle keys that are not UTF-8 and host names that IDNA cannot encode."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """An invalid setting, port or data directory aborts the start with a one-line error that names the fix."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

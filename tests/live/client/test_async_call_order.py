@@ -1,7 +1,5 @@
 """Every call of the asyncio client starts at once and keeps its place in the per-key order."""
 
-from __future__ import annotations
-
 import asyncio
 from threading import Thread
 from unittest.mock import AsyncMock, create_autospec

@@ -1,7 +1,5 @@
 """The cache backends behave like the Redis and memcached backends of Django, cachelib and Flask-Caching."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor

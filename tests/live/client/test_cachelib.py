@@ -1,7 +1,5 @@
 """The cachelib backend: documented cachelib behaviour and Flask-Caching integration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from time import sleep

@@ -1,7 +1,5 @@
 """Both clients accept the same arguments and reject the same mistakes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Both clients raise the error of a batch or return it, and a long batch ends early if no node responds."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

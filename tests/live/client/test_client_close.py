@@ -1,7 +1,5 @@
 """Closing a client while operations are in flight."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvbus.client import AsyncClient, Unreachable

@@ -1,7 +1,5 @@
 """A client connection belongs to one node and never delivers messages to a later node at the same address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from os import urandom

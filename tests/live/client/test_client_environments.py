@@ -1,7 +1,5 @@
 """Client behaviour after a fork, with threads, in signal handlers and at process exit."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Client failover in a cluster of real processes when one node dies or hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

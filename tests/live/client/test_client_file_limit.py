@@ -1,7 +1,5 @@
 """A client that runs out of file descriptors reports the cause and recovers when some are released."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

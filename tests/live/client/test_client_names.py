@@ -1,7 +1,5 @@
 """Clients that address nodes by host name, tested with a fake DNS resolver."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """The blocking client, the asyncio client and the pipeline offer the same operations with the same behaviour."""
 
-from __future__ import annotations
-
 from inspect import signature
 
 import pytest

@@ -1,7 +1,5 @@
 """A client sends no operations to a node of another cluster that takes over a known address."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 from time import sleep

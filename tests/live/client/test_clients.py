@@ -1,7 +1,5 @@
 """The blocking and asyncio clients over real sockets, against fake nodes that each run in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

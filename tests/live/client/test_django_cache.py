@@ -1,7 +1,5 @@
 """The Django cache backend implements the behaviour that Django documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from time import sleep
 

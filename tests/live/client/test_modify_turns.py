@@ -1,7 +1,5 @@
 """A client serializes ``modify`` calls on the same key, and no call holds the key's lock forever."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Every operation of both clients works in every network layout, and watches share their client's sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

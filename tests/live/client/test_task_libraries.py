@@ -1,7 +1,5 @@
 """A real Celery worker and a real APScheduler on a cluster whose leader is killed, and caches during an outage."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

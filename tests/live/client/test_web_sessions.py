@@ -1,7 +1,5 @@
 """Web application sessions survive while the nodes that store them are killed and restarted in turn."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from threading import Event, Thread
 from types import ModuleType

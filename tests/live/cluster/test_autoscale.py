@@ -1,7 +1,5 @@
 """Autoscaling of real nodes, with a controller that is killed after every action and then replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from time import monotonic, sleep
 

@@ -1,7 +1,5 @@
 """CP keyspaces on real processes: leaders killed and paused under load, a full crash and a rolling restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """CP keyspaces under large writes while one of three members is down. Its backlog must not stall the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from threading import Event, Thread

@@ -1,7 +1,5 @@
 """Real processes in several data centres: one data centre is isolated, and a node is added."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """Data directories are wiped one at a time, as by an orchestrator that waits only for /readyz."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from time import sleep

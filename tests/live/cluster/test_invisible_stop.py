@@ -1,7 +1,5 @@
 """Graceful stops fail no write of remote clients that write about once per second."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

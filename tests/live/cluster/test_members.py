@@ -1,7 +1,5 @@
 """Adding and decommissioning nodes through the CLI."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nodes join, leave, are replaced and are force-removed, without failed operations or data loss under load."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Writes acknowledged by two replicas survive when nodes are killed with SIGKILL under concurrent load."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from random import Random

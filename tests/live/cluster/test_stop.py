@@ -4,8 +4,6 @@ The node rejects new requests, finishes those in flight, fsyncs, saves its epoch
 status 0.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Serving the web console, and using it in headless Chromium."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import closing, contextmanager

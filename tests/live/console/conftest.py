@@ -1,7 +1,5 @@
 """Fixtures for the tests of the web console. The tests of one file share a cluster, a console and a browser."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

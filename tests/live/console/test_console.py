@@ -1,7 +1,5 @@
 """The web console in headless Chromium, against one real cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The web console on a cluster that rebalances, on one with two data centres, and with limited credentials."""
 
-from __future__ import annotations
-
 import re
 from contextlib import contextmanager
 

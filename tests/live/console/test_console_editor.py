@@ -1,7 +1,5 @@
 """The console's editor loses neither the user's changes nor those of other clients."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

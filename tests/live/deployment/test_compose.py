@@ -1,7 +1,5 @@
 """Tests of the files in ``compose/``, as far as they can run without containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 ``tests/live/machines`` provides fakes for ssh, systemd and a package index.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

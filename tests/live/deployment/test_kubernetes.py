@@ -3,8 +3,6 @@
 ``first_manifests`` holds the manifest as it was first released, whose volumes an upgrade must keep.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The documentation's Python examples run in order against a cluster with AP and CP keyspaces."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

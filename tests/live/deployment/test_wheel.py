@@ -1,7 +1,5 @@
 """Check that this run imports the intended code, from either the checkout or the installed wheel."""
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from importlib.metadata import distribution, version

@@ -1,7 +1,5 @@
 """Real nodes whose file systems are rolled back to images, as a snapshot of a virtual machine would be."""
 
-from __future__ import annotations
-
 import subprocess
 from collections import Counter
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """An engine loses no acknowledged write when its process is killed during flushes and compactions."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A writer process that is killed at random moments loses no acknowledged write."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

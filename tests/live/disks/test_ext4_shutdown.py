@@ -3,8 +3,6 @@
 Shutting ext4 down without a journal flush loses everything that was not fsynced, including directory entries.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -3,8 +3,6 @@
 The tests use strace to inject errors into system calls on a chosen file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node with a full disk rejects writes, keeps serving reads and accepts writes again once space is freed."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The free space varies. Sometimes a log record fits but a table does not, and sometimes the node cannot even start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """An engine and its worker stay within the memory budget plus a margin, with data five times the budget."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The RocksDB engine in real processes: a crash of the whole cluster and a temporarily full disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

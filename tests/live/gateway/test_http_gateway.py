@@ -1,7 +1,5 @@
 """The gateway's HTTP API on a secured cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The HTTP API and the console behind the manual's nginx configuration."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import sys

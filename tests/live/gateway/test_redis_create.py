@@ -1,7 +1,5 @@
 """``kvbus gateway --create`` against a secured cluster, and the memory that large values need."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 

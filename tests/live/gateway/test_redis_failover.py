@@ -1,7 +1,5 @@
 """Redis clients during node failures and network partitions."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Unchanged Redis clients and real sockets against one gateway process and a secured single-node cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

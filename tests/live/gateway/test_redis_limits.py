@@ -1,7 +1,5 @@
 """The time and the memory that scripts and large values may take, on real processes."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random

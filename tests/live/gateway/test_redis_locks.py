@@ -1,7 +1,5 @@
 """Scripted locks and rate limiters through two gateways, while nodes are killed in turn."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

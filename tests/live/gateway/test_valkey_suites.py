@@ -10,8 +10,6 @@ from a copy of the suite. The options ``--tags -slow --skiptest "SETNX against e
 tests that write 10,000 keys.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A real node and a real gateway with 512 MiB each refuse the widest and the deepest input quickly."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The node runs as root, because other users may be unable to read this Python ins
 the unit's user can read the configuration files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

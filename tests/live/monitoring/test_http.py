@@ -1,7 +1,5 @@
 """The node's HTTP endpoints: Prometheus metrics, health and readiness."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

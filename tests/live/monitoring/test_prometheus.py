@@ -1,7 +1,5 @@
 """With a real Prometheus, alerts fire and clear for a dead node and for partitions, and every panel has data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``kvbus top`` on a real cluster, with and without a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Secured clusters: authentication, authorization, error messages and key rotation under load."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterator
 from functools import partial

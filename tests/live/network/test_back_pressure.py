@@ -1,7 +1,5 @@
 """Back-pressure slows down a client that floods a node, without losing its requests."""
 
-from __future__ import annotations
-
 import multiprocessing
 import socket
 import sys

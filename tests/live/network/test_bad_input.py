@@ -3,8 +3,6 @@
 Other clients must be unaffected. The last test checks the memory growth over the whole module.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Unknown and impersonated peers are rejected with a reason, logged and counted, and the cluster keeps serving."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

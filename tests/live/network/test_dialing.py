@@ -1,7 +1,5 @@
 """Peer reconnection in cases that libzmq does not handle: hanging lookups, changed addresses and protocol errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """When clients exhaust a node's file descriptors, new clients wait and connected clients are still served."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ ZeroMQ 4.3.5 stops reading a connection whose queue is at the high-water mark. I
 the next heartbeat fails an assertion and aborts the process.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

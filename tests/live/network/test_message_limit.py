@@ -1,7 +1,5 @@
 """A node closes a connection whose message never ends, and no other connection."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Every port of a node closes a connection that does not speak ZMTP 3. Sources: ZeroMQ RFCs 13 and 15."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing, suppress
 

@@ -1,7 +1,5 @@
 """Peer frames between live transports."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from time import monotonic, sleep
 

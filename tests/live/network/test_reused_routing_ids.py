@@ -1,7 +1,5 @@
 """A reply goes to the connection that asked, even if another connection has its routing id by then."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from time import monotonic, sleep
 

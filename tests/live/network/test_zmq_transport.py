@@ -1,7 +1,5 @@
 """Live transports: gossip reaches only the receiver named by its topic, and rejected requests are counted."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -3,8 +3,6 @@
 Source: DeCandia et al., "Dynamo" (2007), figure 3.
 """
 
-from __future__ import annotations
-
 import json
 from typing import cast
 

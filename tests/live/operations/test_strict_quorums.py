@@ -1,7 +1,5 @@
 """Conformance with PROTOCOL.md for contexts, strict quorums, cursors, receipts, explain and large batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from struct import pack

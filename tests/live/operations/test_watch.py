@@ -1,7 +1,5 @@
 """Watching keys with both clients and the command, also while nodes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

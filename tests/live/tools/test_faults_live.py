@@ -1,7 +1,5 @@
 """Fault injection through the CLI: availability during each fault, its reporting, and recovery after a heal."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

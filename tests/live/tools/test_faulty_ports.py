@@ -1,7 +1,5 @@
 """Fault injection on live transports: which ends see a link go down, and when it recovers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """An application under test cannot escape the faults of the fixture, whichever client it uses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from urllib.error import URLError

@@ -1,7 +1,5 @@
 """The pytest plugin as users run it: in their own directory, in real and simulated mode, and in the docs' examples."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node that the fixture or ``kvbus fault hang`` has blocked is avoided, reported and resumed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.live.cluster_commands import as_json, kvbus

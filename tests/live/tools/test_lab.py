@@ -1,7 +1,5 @@
 """``kvbus lab`` creates real network partitions between namespaces and leaves nothing behind on the host."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

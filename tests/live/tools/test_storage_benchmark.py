@@ -1,7 +1,5 @@
 """The storage benchmark with real stores: each store returns the written data, and the smoke test completes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

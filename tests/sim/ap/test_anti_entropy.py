@@ -1,7 +1,5 @@
 """Anti-entropy reconciles replicas that missed writes, with traffic proportional to their differences."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 The node is accepted under its old name, and it reports no key as absent until its rebuild has finished.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes under message loss, crashes, full disks, overload and shutdown. Each request gets one accurate reply."""
 
-from __future__ import annotations
-
 import os
 import sys
 from random import Random

@@ -1,7 +1,5 @@
 """Forwarding of writes from a node that is not a replica of the key, in a cluster of five nodes with N = 3."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

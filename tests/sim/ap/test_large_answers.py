@@ -1,7 +1,5 @@
 """Reads that exceed the size limit of a response. Keys that do not fit are reported or read again, never dropped."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.columns import pack_column

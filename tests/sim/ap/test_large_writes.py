@@ -1,7 +1,5 @@
 """Writes that exceed the frame size limit are split into several frames, which are acknowledged separately."""
 
-from __future__ import annotations
-
 from kvbus.core.request import ClientOrigin
 from kvbus.core.tick import Tick
 from kvbus.ports.mode import Limits

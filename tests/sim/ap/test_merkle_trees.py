@@ -1,7 +1,5 @@
 """Merkle trees track every change to a replica, and changes that bypass a tree are eventually detected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The pipelined operations of one client take effect on each key in the order in which they were sent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Puts and deletes without a context replace the existing versions, regardless of which node coordinates them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """AP quorums on complete nodes: which replicas a request waits for, its guarantee, and how a miss is reported."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

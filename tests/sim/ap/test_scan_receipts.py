@@ -1,7 +1,5 @@
 """Scan receipts. A page spans runs of partitions with different replicas, and its receipt reports the weakest run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Sloppy quorums. While a key's owners are down, fallback nodes store and serve the key and hand it off later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica stores only part of a batch. Its acknowledgement counts only for the operations that it stored."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.core.tick import Tick

@@ -1,7 +1,5 @@
 """Tombstone garbage collection. All nodes purge deleted and expired keys together, and no key is resurrected."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core import pacing

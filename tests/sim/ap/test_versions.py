@@ -1,7 +1,5 @@
 """AP versions on complete nodes: siblings, tokens, deletes and expiry."""
 
-from __future__ import annotations
-
 from kvbus_modes.ap import MODE
 from tests.sim.bench import Bench, Reply
 

@@ -1,7 +1,5 @@
 """WRITE frames with a digest. A replica stores the records unchanged if the digest matches, and merges otherwise."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The warning for a missing key, TTLs and stored results in ``transact``, revisions in scans, and patient watches."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """A watch reads its keys once, although the node's change log turns over while the watch reads them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """The Celery backend's chords and large results. The tests call the backend as a worker does."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """A client with ``retry_writes`` repeats CP writes through lost replies and failovers, and applies each one once."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """A watcher receives the latest state of every key, and never receives an older state after a newer one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 from typing import cast

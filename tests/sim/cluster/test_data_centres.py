@@ -1,7 +1,5 @@
 """Two data centres with a round-trip time of 80 ms, and a witness in a third data centre."""
 
-from __future__ import annotations
-
 from statistics import median
 from typing import Any
 

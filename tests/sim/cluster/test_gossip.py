@@ -1,7 +1,5 @@
 """Failure detection by gossip. A member is marked down only when two nodes miss its heartbeats."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from statistics import median

@@ -1,7 +1,5 @@
 """A cluster that starts with one node grows to its configured replication factor while it serves requests."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

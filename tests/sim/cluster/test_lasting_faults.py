@@ -1,7 +1,5 @@
 """Nodes and clients avoid a member that is connected but cannot serve, and they keep using one that is only slow."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.config.data_centres import Sites

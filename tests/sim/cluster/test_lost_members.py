@@ -1,7 +1,5 @@
 """Members are force-removed, emptied or decommissioned during a rebalance, which still restores all replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """Nodes join, leave and are force-removed in a running cluster. No data is lost, and former members serve no data."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """A node is not ready while running peers cannot connect to it; peers that are down do not make it unready."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.network import BadLine

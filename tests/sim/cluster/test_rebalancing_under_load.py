@@ -1,7 +1,5 @@
 """A rebalance finishes and transfers all data while the moving partitions are written continuously."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An emptied or restored node is ready only when it has the current topology and has rebuilt every keyspace in it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.cluster.paxos import DOCUMENT

@@ -1,7 +1,5 @@
 """A node that no peer has accepted acknowledges no writes, because they might never reach another replica."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A node releases its state for a peer or a Raft group when that peer or group disappears."""
 
-from __future__ import annotations
-
 from tests.sim.raft_logs import limit_logs
 from tests.sim.rebalancing import (
     VALUES,

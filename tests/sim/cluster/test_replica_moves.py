@@ -1,7 +1,5 @@
 """The cost of a join. The existing nodes send the new node's share of the data once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

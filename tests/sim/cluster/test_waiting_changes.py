@@ -1,7 +1,5 @@
 """The number of membership changes that wait for a majority is bounded."""
 
-from __future__ import annotations
-
 from tests.sim.bench import Bench
 
 

@@ -1,7 +1,5 @@
 """A lagging CP member catches up from the Raft archive, and receives a snapshot if the archive cannot serve it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.consensus.leader import LeaderState

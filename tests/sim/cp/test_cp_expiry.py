@@ -1,7 +1,5 @@
 """TTLs in CP keyspaces. Once a value has been reported as expired, no client sees it again."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.keyspace import Keyspace

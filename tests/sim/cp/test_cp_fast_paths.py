@@ -1,7 +1,5 @@
 """CP fast paths: reads from the local replica, and writes that share an entry and are acknowledged before apply."""
 
-from __future__ import annotations
-
 from collections import Counter
 from statistics import median_low
 from typing import Any

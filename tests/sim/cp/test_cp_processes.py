@@ -1,7 +1,5 @@
 """CP keyspaces on simulated processes: the cost of an idle node, and the effect of a clean stop on clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.cluster.clock import CLOCK_FRAME_KINDS

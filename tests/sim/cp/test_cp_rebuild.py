@@ -1,7 +1,5 @@
 """CP replicas whose data directory was emptied or restored. They cannot form a majority until they are rebuilt."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

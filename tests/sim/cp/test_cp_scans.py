@@ -1,7 +1,5 @@
 """A CP scan needs few round trips, and it returns every write that was acknowledged before it began."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A leader transfer loses no write."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.core.keyspace import Keyspace

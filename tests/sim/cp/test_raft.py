@@ -1,7 +1,5 @@
 """Raft in isolation: elections, replication and reads under message loss, network partitions and power failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.raft_world import RaftWorld

@@ -1,7 +1,5 @@
 """Tests for bugs that other Raft implementations had, with the faults that exposed them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 

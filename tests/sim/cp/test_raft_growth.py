@@ -1,7 +1,5 @@
 """A Raft group gains a member only when it keeps a quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for, write

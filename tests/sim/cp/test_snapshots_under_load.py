@@ -1,7 +1,5 @@
 """A snapshot transfer finishes although more is written meanwhile than the Raft log budget holds."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.disk import MemoryDisk

@@ -1,7 +1,5 @@
 """An AP partition moves although a node that holds it is corrupt, and every readable record survives."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus_modes.ap.mode import ApMode

@@ -1,7 +1,5 @@
 """Repeated corruption of one node's tables. Every read with R = 2 must return all earlier writes with W = 2."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

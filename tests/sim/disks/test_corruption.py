@@ -1,7 +1,5 @@
 """Keys in a corrupt table block are read from other replicas and repaired from them. No read returns wrong data."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """A CP replica moves although its source, its target or its leader is corrupt, empty or out of disk space."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.disk import MemoryDisk

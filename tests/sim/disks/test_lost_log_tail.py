@@ -1,7 +1,5 @@
 """A node whose write-ahead log lost its tail starts, and the other replicas rebuild it, also during a rebalance."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer

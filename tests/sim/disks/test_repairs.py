@@ -1,7 +1,5 @@
 """A corrupt AP replica serves a key again only after it has merged the versions of all other replicas."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """The gateway checks that its keyspace settings are current before it refuses a request because of them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Conditions, request bodies and watch streams of the HTTP API, against a simulated cluster and without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Gateways that change the same key, on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The gateway's replies to ``INFO`` and ``MEMORY USAGE``."""
 
-from __future__ import annotations
-
 from mmap import mmap
 
 import pytest

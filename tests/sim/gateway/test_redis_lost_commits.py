@@ -1,7 +1,5 @@
 """A commit whose outcome is unknown, and whose retry finds that another client has changed a key."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.errors import RequestTimeout

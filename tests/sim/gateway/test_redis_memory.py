@@ -1,7 +1,5 @@
 """The values that the gateway reads for one Redis connection stay within a bound."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Redis commands on a cluster that is slow, or that receives more large values than it can store at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

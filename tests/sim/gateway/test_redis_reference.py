@@ -1,7 +1,5 @@
 """Random commands get the same replies from the gateway as from a Redis server, and take effect in the same order."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from random import Random

@@ -1,7 +1,5 @@
 """Lua scripts in the gateway, with real workers and a simulated cluster."""
 
-from __future__ import annotations
-
 import os
 import signal
 from hashlib import sha1

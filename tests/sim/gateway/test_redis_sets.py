@@ -1,7 +1,5 @@
 """The commands on several sets, random members, and the cost of commands on large hashes and sets."""
 
-from __future__ import annotations
-
 from time import process_time
 
 import pytest

@@ -1,7 +1,5 @@
 """A command that reads several keys returns a consistent result, even if a key changes before every request."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Keyspaces that are added and changed while the cluster runs."""
 
-from __future__ import annotations
-
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from tests.sim.worlds import settled_world

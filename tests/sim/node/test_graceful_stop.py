@@ -1,7 +1,5 @@
 """A graceful stop fails no write, even of a client that was idle when the stop began."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.keyspace import Keyspace

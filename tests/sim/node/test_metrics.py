@@ -1,7 +1,5 @@
 """A node counts each operation once by kind, mode and outcome. It also counts quorum failures and shed operations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """Background work runs at full speed on an idle node, yields to clients, and stays within ``cpu_share``."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.consensus import log

@@ -1,7 +1,5 @@
 """``explain`` shows what each queried replica consulted: the memtable, Bloom filters, tables and the block cache."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 

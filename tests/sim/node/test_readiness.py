@@ -1,7 +1,5 @@
 """When a node is ready, the operator may stop or replace the next node."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.config.data_centres import Sites

@@ -1,7 +1,5 @@
 """Node startup. A node whose links are not up yet must not assume that all of its peers are down."""
 
-from __future__ import annotations
-
 from tests.sim.bench import Bench
 from tests.sim.worlds import settled_world
 

@@ -1,7 +1,5 @@
 """The number of requests that can wait until a long deadline is bounded."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from kvbus.plugins import mode_plugin

@@ -1,7 +1,5 @@
 """A waiting node sleeps until its next timer: a deadline, a hedged read, or the timeout for a silent peer."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.tick import Effects, Tick

@@ -1,7 +1,5 @@
 """Increments in CP keyspaces. Each increment is applied exactly once, even if leaders fail."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

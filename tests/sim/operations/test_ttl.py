@@ -1,7 +1,5 @@
 """TTLs in both modes. ``get`` returns the remaining TTL, ``touch`` sets a new TTL, and ``modify`` preserves it."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

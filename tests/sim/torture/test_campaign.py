@@ -1,7 +1,5 @@
 """Complete AP torture runs. Each seed reproduces its run, and the guarantees of the mode hold."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

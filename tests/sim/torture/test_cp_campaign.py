@@ -1,7 +1,5 @@
 """Complete torture runs of CP keyspaces under every kind of fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.world import World

@@ -1,7 +1,5 @@
 """Many seeds run twice, in processes with different hash seeds. Both runs of a seed must be identical."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Complete runs of the overload theme, and the slow CPU on which they rely."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

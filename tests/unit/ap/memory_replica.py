@@ -1,7 +1,5 @@
 """An AP replica on the memory engine."""
 
-from __future__ import annotations
-
 from kvbus.core.metrics import Metrics
 from kvbus.core.tick import Effects
 from kvbus.core.types import NodeIndex

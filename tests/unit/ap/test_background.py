@@ -1,7 +1,5 @@
 """Scheduling of long-running background tasks."""
 
-from __future__ import annotations
-
 from kvbus.core.links import Links
 from kvbus.core.pacing import Pacer, WorkKind
 from kvbus.core.tick import Effects, Tick

@@ -1,7 +1,5 @@
 """Quorum tracking for a batch, in which each response and each lost link counts once."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Causal contexts (exact sets of dots): comparison with Python sets, and strict decoding."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

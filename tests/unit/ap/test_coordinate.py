@@ -1,7 +1,5 @@
 """The dot that a coordinator assigns to a put, and the contexts and puts that it rejects."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.errors import BadRequest, NoQuorum, TooManySiblings

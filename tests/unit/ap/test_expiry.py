@@ -1,7 +1,5 @@
 """The remaining TTL of a record's values, and the time since which a record has had no live value."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Peer frame headers and AP frame bodies: round trips, and rejection of malformed input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The fast paths for records from peers must give the same result as the general path."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

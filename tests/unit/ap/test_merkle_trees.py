@@ -1,7 +1,5 @@
 """A partition's Merkle tree matches a full scan, regardless of writes during and after its construction."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """The overwrite fast path compared with the general path, on inputs that almost qualify for the fast path."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The partitions and topology epochs for which a node counts as a replica."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvbus.core.keyspace import Keyspace

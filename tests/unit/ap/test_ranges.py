@@ -1,7 +1,5 @@
 """The size limits of a replica's SCAN response, and the validation of a peer's response."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.keyspace import Keyspace

@@ -1,7 +1,5 @@
 """The record codec: each list of siblings has exactly one encoding, and all other bytes are rejected."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """How the local replica applies records from its peers."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.tick import Effects

@@ -1,7 +1,5 @@
 """The version algebra: merge laws on reachable records, a naive model of sets, and the classic scenarios."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -8,8 +8,6 @@ For each write, the oracle keeps a bit mask of the writes that the client had be
 another write had seen it. The last tests show that the checker detects injected bugs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor

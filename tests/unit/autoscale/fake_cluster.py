@@ -1,7 +1,5 @@
 """A fake cluster for the autoscaler, with each of its providers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The autoscale controller on fake clusters: its actions, and recovery after it is killed at any point."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The autoscaler resizes a cluster with copysets by whole replica sets."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The Kubernetes provider, using the official client against a fake API server on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The autoscaler keeps racks even, resizes to the need, and stops when further nodes bring no relief."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from itertools import groupby

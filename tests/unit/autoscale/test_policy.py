@@ -1,7 +1,5 @@
 """The scaling policy, tested on individual cases and over a simulated week."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import cos, pi

@@ -1,7 +1,5 @@
 """The settings of ``kvbus autoscale``, and the environment that it passes to the user's commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``kvbus autoscale`` only queries and decommissions members of its own cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

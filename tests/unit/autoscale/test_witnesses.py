@@ -1,7 +1,5 @@
 """The autoscaler does not count, measure or remove witnesses."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The calculations of the benchmark report: percentiles, ratios, verdicts and rows."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The storage benchmark: generated data, ratios, verdicts and tables."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from io import StringIO

@@ -1,7 +1,5 @@
 """Running commands in the test's own process, and reading the files that they write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from typer.testing import CliRunner

@@ -1,7 +1,5 @@
 """A node's entry in the cluster status."""
 
-from __future__ import annotations
-
 from kvbus.cli.connection import NodeView
 
 

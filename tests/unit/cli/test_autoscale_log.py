@@ -1,7 +1,5 @@
 """The log of ``kvbus autoscale`` on a full disk."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``kvbus check-history``: exit codes, JSON output and invalid input."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The list of commands, their help, and the top-level error handler."""
 
-from __future__ import annotations
-
 import re
 import sysconfig
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Commands quickly detect whether a node is listening, and only talk to the intended node."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

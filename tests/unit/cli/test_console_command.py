@@ -1,7 +1,5 @@
 """The options of ``kvbus ui``, and the files that it serves."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

@@ -1,7 +1,5 @@
 """Findings combined from all members' reports: down nodes, unavailable keys and missing replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

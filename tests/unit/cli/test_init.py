@@ -1,7 +1,5 @@
 """``kvbus init`` generates valid node configurations, up-to-date credentials and a valid systemd unit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from shutil import rmtree, which
 

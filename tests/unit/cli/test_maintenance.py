@@ -1,7 +1,5 @@
 """Flush and compact requests: the work that a node starts, its reply, and how the command detects completion."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

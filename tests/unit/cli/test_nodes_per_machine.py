@@ -1,7 +1,5 @@
 """``kvbus init --nodes-per-machine``, and the warnings about replicas that share a host."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import nullcontext

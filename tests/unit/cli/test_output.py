@@ -1,7 +1,5 @@
 """Command-line output that needs no cluster: table cells, diagrams and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """``kvbus inspect`` and ``kvbus verify``: their output, their exit codes, and that they are read-only."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

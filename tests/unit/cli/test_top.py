@@ -1,7 +1,5 @@
 """``kvbus top``: the frames that it renders from the nodes' stats."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from io import StringIO
 

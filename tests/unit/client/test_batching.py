@@ -1,7 +1,5 @@
 """How the client state machine batches operations and routes the batches."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from kvbus.client.api.operation import Operation

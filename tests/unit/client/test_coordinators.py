@@ -1,7 +1,5 @@
 """A client sends a batch to few coordinators, each of which is a replica of its keys."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The credentials that a client presents each time it connects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The client verifies the identity of the node at each address, and sends only a hello until it has done so."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.client.api.member_id import MemberId

@@ -1,7 +1,5 @@
 """The client imports quickly. It loads no server modules, and only the async client loads asyncio."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A client detects its local data centre and prefers the nodes in it."""
 
-from __future__ import annotations
-
 from kvbus.client.machine.locality import Locality
 from kvbus.client.machine.node_selection import LinkState, NodeLinks
 

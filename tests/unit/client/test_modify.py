@@ -1,7 +1,5 @@
 """The requests that ``modify`` issues in AP and CP keyspaces, tested without sockets and with a fake clock."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """The client decodes a reply into one outcome per operation, in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.client.replies import GetReply, MalformedReply, PutReply, outcomes

@@ -1,7 +1,5 @@
 """During an overload, the gateway limits its retries, and a restore and a switch wait."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

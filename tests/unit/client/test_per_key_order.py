@@ -1,7 +1,5 @@
 """The client sends operations on one key in submission order, even after failures and retries."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's handling of scan pages."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from kvbus.client.api.operation import Operation

@@ -1,7 +1,5 @@
 """A scan entry offers ``value`` and ``ttl_ms``, as a read reply does."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus import Siblings

@@ -1,7 +1,5 @@
 """The client state machine, driven step by step: replies, failover and deadlines."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.client.api.operation import Operation

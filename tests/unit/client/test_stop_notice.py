@@ -1,7 +1,5 @@
 """A client asks each node to announce its graceful stop, and then sends its requests to other nodes."""
 
-from __future__ import annotations
-
 from kvbus.client.machine.handshake import AWAIT_STOP_ID
 from kvbus.client.machine.node_selection import LinkState
 from kvbus.client.machine.state_machine import ClientMachine

@@ -1,7 +1,5 @@
 """The client sends less while a node reports a sustained overload."""
 
-from __future__ import annotations
-
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
 from kvbus.errors import Overloaded

@@ -1,7 +1,5 @@
 """Parsing of cluster URLs and address lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.client.url import Endpoint, parse_addresses, parse_url

@@ -1,7 +1,5 @@
 """The arguments of a watch, and the nodes that it chooses."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.client.api.options import default_params

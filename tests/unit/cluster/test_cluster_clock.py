@@ -1,7 +1,5 @@
 """The queries that a cluster clock sends."""
 
-from __future__ import annotations
-
 from kvbus.cluster.clock import ClusterClock
 from kvbus.core.links import Links
 from kvbus.core.tick import Effects, Tick

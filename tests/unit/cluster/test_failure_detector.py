@@ -1,7 +1,5 @@
 """The failure detector: a suspicion applies to one heartbeat and not to later ones."""
 
-from __future__ import annotations
-
 from kvbus.cluster.failure_detector import FailureDetector
 from kvbus.core.topology.member import MemberHealth
 from kvbus.core.types import NodeIndex

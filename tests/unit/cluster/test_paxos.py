@@ -1,7 +1,5 @@
 """Paxos decides one topology document per epoch despite lost, duplicated or late messages and lost state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

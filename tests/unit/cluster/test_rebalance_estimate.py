@@ -1,7 +1,5 @@
 """A node's estimate of the time remaining in a rebalance."""
 
-from __future__ import annotations
-
 from kvbus.cluster.membership import RebalanceEstimate
 
 

@@ -1,7 +1,5 @@
 """``[node] client_domain`` qualifies the host names that a node reports to clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Data centres: parsing of their specification, placement of nodes, and repair across data centres."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The configuration loader names the source of each invalid setting and fills in the defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A node warns about edited settings that the stored topology overrides, and about no others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

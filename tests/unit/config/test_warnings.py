@@ -1,7 +1,5 @@
 """check-config and a starting node warn about settings that are valid but probably mistakes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One Raft replica that a test drives message by message."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.consensus.group import Group

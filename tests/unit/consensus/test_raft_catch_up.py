@@ -1,7 +1,5 @@
 """A replica that has just started finds out when it has every committed entry."""
 
-from __future__ import annotations
-
 from kvbus.consensus.messages import AppendEntries, AppendResponse, Heartbeat
 from tests.unit.consensus.stepped_replica import Replica
 

@@ -1,7 +1,5 @@
 """An idle Raft leader sends heartbeats less often."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.consensus.messages import AppendResponse, Heartbeat, HeartbeatResponse

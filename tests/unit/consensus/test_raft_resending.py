@@ -1,7 +1,5 @@
 """Raft retransmission: a stalled follower costs the leader little, and a healthy follower is not delayed."""
 
-from __future__ import annotations
-
 from kvbus.consensus.messages import AppendEntries, AppendResponse, Heartbeat, HeartbeatResponse
 from kvbus.core.types import NodeIndex
 from tests.unit.consensus.stepped_replica import Replica, Sent

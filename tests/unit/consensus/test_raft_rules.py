@@ -6,8 +6,6 @@ Sources: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algori
 "Consensus: Bridging Theory and Practice".
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Raft snapshot installation: a replica keeps acknowledged entries if a snapshot is repeated or interrupted."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

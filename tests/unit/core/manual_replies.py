@@ -1,7 +1,5 @@
 """A request parser whose requests a test answers manually."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.core.flow_control.per_key_wait_queue import PerKeyWaitQueue

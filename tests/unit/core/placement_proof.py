@@ -1,7 +1,5 @@
 """An independent oracle for placement, based on fair shares and a maximum flow over the legal tables."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Authorization of clients by role and keyspace."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.authorization import ROLES, Grant, RevokedGrant

@@ -1,7 +1,5 @@
 """The column codec: each list of byte strings has exactly one encoding, and all other bytes are rejected."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Placement with few replica sets: its rules, its bounds, and its effect on existing clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """How partitions share Raft groups, and the effect on nodes, data directories, clients and new clusters."""
 
-from __future__ import annotations
-
 import tomllib
 from collections import Counter
 from dataclasses import replace

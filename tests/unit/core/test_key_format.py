@@ -1,7 +1,5 @@
 """Human-readable formatting of engine keys."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

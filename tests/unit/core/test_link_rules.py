@@ -1,7 +1,5 @@
 """Fault rules on one direction of a link: loss, delay, duplication, clogging and delivery order."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

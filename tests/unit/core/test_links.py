@@ -1,7 +1,5 @@
 """Link states (down, up and silent), the order of candidate replicas, and the delay before a hedged read."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.links import Links

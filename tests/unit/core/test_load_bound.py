@@ -4,8 +4,6 @@ The load is at most max(⌈share⌉, 1.10 × share), or it is the proven optimum
 maximum flow over the legal tables decides whether a lower load was possible, independently of the code under test.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Changes of whole machines: their placement, their cost, and the spread of leaders and coordinators."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The table of operations is consistent, and it agrees with the protocol specification."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import is_typeddict

@@ -1,7 +1,5 @@
 """Parsing of network partition specifications."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.faults.partition_spec import parse_directions, parse_partition

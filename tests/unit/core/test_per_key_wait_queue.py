@@ -1,7 +1,5 @@
 """Per-key ordering: an operation waits while its client has an earlier one in flight on the same key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvbus.core.request import RequestColumns

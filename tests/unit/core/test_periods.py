@@ -1,7 +1,5 @@
 """Periodic timers with the same period wake up together, and only once per period."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvbus.core.tick import next_period

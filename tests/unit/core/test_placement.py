@@ -3,8 +3,6 @@
 A maximum flow over the legal tables decides which placements are possible, independently of the code under test.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

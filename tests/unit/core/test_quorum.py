@@ -1,7 +1,5 @@
 """Quorum arithmetic: clauses over node masks, consistency levels across data centres, and rejections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

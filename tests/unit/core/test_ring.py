@@ -1,7 +1,5 @@
 """The hash ring: the protocol's vectors, arcs, tokens and the clockwise walk."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import mmh3

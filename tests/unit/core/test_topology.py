@@ -1,7 +1,5 @@
 """The topology document and the lookup tables derived from it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import cast

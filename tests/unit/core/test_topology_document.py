@@ -1,7 +1,5 @@
 """The encoding and the file of the topology document, and the votes that decide the next document."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Receipts of increments are retained for at least an hour."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.core.keyspace import Keyspace

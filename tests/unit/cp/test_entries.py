@@ -1,7 +1,5 @@
 """Applying an encoded entry has the effects of its writes."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Every kind of forwarded request has the encoding that version 0.10.0 uses."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.errors import PeerProtocolError

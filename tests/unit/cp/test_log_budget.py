@@ -1,7 +1,5 @@
 """A node's Raft logs share one memory budget, regardless of the number of groups and of unavailable members."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.consensus.log import GroupLog

@@ -1,7 +1,5 @@
 """Puts in CP keyspaces are delayed for batching only under load, and only briefly."""
 
-from __future__ import annotations
-
 from kvbus.core.request import DEFAULT_OPTIONS, Options, RequestColumns
 from kvbus_modes.cp.requests.put_batching import PutBatcher
 

@@ -1,7 +1,5 @@
 """The frames that nodes exchange while a Raft replica moves between them."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

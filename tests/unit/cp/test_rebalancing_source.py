@@ -1,7 +1,5 @@
 """The source node scans the data of a moved replica only once while removing it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The memory that the leader needs to evaluate a transaction on many large values."""
 
-from __future__ import annotations
-
 import tracemalloc
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Dashboards match their generator, Prometheus accepts their queries, and each alert has a test and a runbook."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manifests in kubernetes/ match the Kubernetes schemas and contain valid node settings."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The listeners on loopback sockets, without a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -1,7 +1,5 @@
 """The gateway's RESP parser, its reply encoder and its glob patterns."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import hiredis

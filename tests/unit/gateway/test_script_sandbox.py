@@ -1,7 +1,5 @@
 """A script cannot reach files, processes, Python objects or the state of another script."""
 
-from __future__ import annotations
-
 import gc
 import sys
 

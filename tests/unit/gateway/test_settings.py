@@ -1,7 +1,5 @@
 """The gateway's options and its users file."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

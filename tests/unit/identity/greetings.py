@@ -1,7 +1,5 @@
 """A node's greeting and topology, for tests of the handshake."""
 
-from __future__ import annotations
-
 from kvbus.core.topology import Member, Topology
 from kvbus.core.topology.features import REQUIRED
 from kvbus.wire.hello import Hello

@@ -1,7 +1,5 @@
 """The peer handshake, which decides whether a node may open a link."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

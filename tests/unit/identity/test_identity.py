@@ -1,7 +1,5 @@
 """The identity of a data directory: incarnations, hold handover, and directories that belong to other nodes."""
 
-from __future__ import annotations
-
 import json
 import resource
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The files of a local cluster, without its processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvbus.local.config_files import write_configs

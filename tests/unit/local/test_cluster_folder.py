@@ -1,7 +1,5 @@
 """A local cluster's folder can be moved and copied, and new settings are merged with its existing ones."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Starting a local cluster. A failure partway through leaves no process running."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Processes that kvbus starts do not import modules from the current directory."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

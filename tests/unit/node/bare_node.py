@@ -1,7 +1,5 @@
 """A node's state machine without a runtime or a simulator."""
 
-from __future__ import annotations
-
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Metrics

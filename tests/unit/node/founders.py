@@ -1,7 +1,5 @@
 """The configuration of three founding members, and a fake cluster to join."""
 
-from __future__ import annotations
-
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Member

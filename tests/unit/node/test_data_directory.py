@@ -1,7 +1,5 @@
 """A starting node contacts the members if it has not joined yet or if its address has changed."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The node: routing to modes by keyspace and frame kind, node-level requests, and shutdown."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

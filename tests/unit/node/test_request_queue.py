@@ -1,7 +1,5 @@
 """The request queue is bounded and fair, lets bursts wait, and sheds a lasting overload early."""
 
-from __future__ import annotations
-
 from collections import Counter
 from heapq import heappop, heappush
 from itertools import count

@@ -1,7 +1,5 @@
 """Waiting watches are bounded, are dropped with their connection, and cost unrelated writes nothing."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """Backpressure on the client port: unread replies and floods of requests."""
 
-from __future__ import annotations
-
 from itertools import count
 from time import sleep
 from types import SimpleNamespace

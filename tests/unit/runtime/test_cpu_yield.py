@@ -1,7 +1,5 @@
 """The worker yields the CPU between small units of work, but never so much that it starves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 

@@ -1,7 +1,5 @@
 """When and to which address a socket reconnects, tested with a fake clock and a fake resolver."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

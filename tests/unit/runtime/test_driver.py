@@ -1,7 +1,5 @@
 """The driver shares the event loop, so links, HTTP and signals are served under any load."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A node reloads its credentials files when they change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finding the CPUs that handle a disk's interrupts from Linux's sysfs and procfs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node's rules for injected network faults: their direction, the end that applies them, and their start time."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Memory that a burst has freed is returned to the OS after the burst, and not during it."""
 
-from __future__ import annotations
-
 from kvbus.runtime.memory import Reclaimer
 
 MIB = 1 << 20

@@ -1,7 +1,5 @@
 """A Prometheus scrape exports each of the node's counts under the right name and labels."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

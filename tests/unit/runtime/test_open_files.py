@@ -1,7 +1,5 @@
 """A node raises its open file limit to the hard limit, and reports an error if that is too low."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """``OsDisk`` fulfils the contract of the disk port."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

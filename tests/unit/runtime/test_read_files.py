@@ -1,7 +1,5 @@
 """The cache of file descriptors, which closes and reopens files so that more can be read than may be open."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,7 +1,5 @@
 """``[cluster] rejoin`` empties the data directory of a former member, and no other one."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The CPU and disk figures that a node reports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from threading import Event, Thread
 from time import thread_time

@@ -1,7 +1,5 @@
 """Maintenance jobs follow the monotonic clock, so jumps of the wall clock neither repeat nor stall them."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Stopping the scheduler while jobs are due reports no error."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

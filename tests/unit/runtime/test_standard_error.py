@@ -1,7 +1,5 @@
 """A process keeps running when its standard error is full, closed or has no reader."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Credentials files: creation, manual edits, and key rotation during which both keys are accepted."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

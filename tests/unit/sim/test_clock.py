@@ -1,7 +1,5 @@
 """A node's clocks in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.clock import WALL_EPOCH_MS, NodeClock

@@ -1,7 +1,5 @@
 """The simulated disk: the states that a power cut or a process kill may leave."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

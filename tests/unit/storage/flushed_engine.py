@@ -1,7 +1,5 @@
 """An LSM engine with known tables."""
 
-from __future__ import annotations
-
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, LsmEngine
 from tests.unit.storage.lsm_workload import LateWorker, opened

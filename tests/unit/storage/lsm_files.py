@@ -1,7 +1,5 @@
 """The files of a small LSM engine, for tests that corrupt them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvbus.sim.disk import MemoryDisk

@@ -4,8 +4,6 @@ The limits are as small as possible, so that a few dozen steps flush, compact th
 guards. The workload decides when the worker's jobs run, and some never run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """A model of an engine's Raft logs, and random actions on both."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,7 +1,5 @@
 """A small data directory written by the engine, held as bytes so that tests can corrupt each one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Data block lookups, Bloom filters and block cache eviction."""
 
-from __future__ import annotations
-
 from random import Random
 from struct import error as struct_error
 from weakref import ref

@@ -1,7 +1,5 @@
 """The Raft entries that a flush logs again before it deletes the old log segments."""
 
-from __future__ import annotations
-
 from kvbus.ports.raft_log import HardState
 from kvbus.sim.disk import MemoryDisk
 from kvbus_storage import EngineOptions, open_lsm

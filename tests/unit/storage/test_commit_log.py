@@ -1,7 +1,5 @@
 """Commit log recovery: torn writes are dropped, corruption is reported, and durable records are kept."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from struct import pack_into

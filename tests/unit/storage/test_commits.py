@@ -1,7 +1,5 @@
 """The order in which a commit writes, does other work, and syncs."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.sim.disk import MemoryDisk

@@ -3,8 +3,6 @@
 The newest state wins, each compaction is bounded, the tables of a run never overlap, and tombstones are dropped last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """An interrupted first start is not corruption, but a base segment without its header is, and it is preserved."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A flush reads the log from newest to oldest record, and its output equals that of an in-order replay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A worker that is slower than the writers must not leave ever more memtables and runs for each read to search."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from errno import ENOSPC
 from random import Random

@@ -1,7 +1,5 @@
 """Flushed memtables are freed incrementally, and the records of the newest one move to the row cache."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """External tables are ingested atomically, and only into empty key ranges."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.errors import ConfigError, CorruptionError

@@ -1,7 +1,5 @@
 """Unreadable sectors are reported as corruption, and they stop neither the node nor its worker."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Corrupt files in the LSM engine: each flipped byte is reported or harmless, and no wrong value is served."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

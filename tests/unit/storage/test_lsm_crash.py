@@ -3,8 +3,6 @@
 A step is one change to the disk. The steps of worker jobs count too, so jobs are also interrupted midway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Flushes and compactions on a full disk lose no data, are not fatal, and resume when space is available."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from errno import EMFILE, ENFILE, ENOSPC
 from random import Random

@@ -1,7 +1,5 @@
 """Flushes, compactions and dropped ranges in the LSM engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Model-based test: after any sequence of operations, the LSM engine holds the same data as a dict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """The LSM engine when disk space or file descriptors run out during an operation and later become available."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from errno import EDQUOT, EFBIG, EIO, EMFILE, ENOSPC

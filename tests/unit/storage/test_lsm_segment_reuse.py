@@ -1,7 +1,5 @@
 """Recycling of flushed log segments: a spare segment is zeroed before reuse, and the log works without one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing

@@ -3,8 +3,6 @@
 A model records the expected data and the expected log of each group at every LSN.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """The manifest: edits are atomic, and the complete manifest with the highest number is used."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

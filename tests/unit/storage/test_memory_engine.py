@@ -1,7 +1,5 @@
 """The memory engine: durability settings, full and failing disks, crashes, log rotation and log rewriting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """A node's once-per-second maintenance reclaims the space of purged keys without an operator command."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Raft logs in the engine's commit log: truncated entries stay deleted, and durable Raft state is never lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

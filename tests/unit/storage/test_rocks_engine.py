@@ -1,7 +1,5 @@
 """The RocksDB engine: supported directories, corruption, disk failures and fsync settings."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Raft logs in RocksDB match a model across truncation, trimming, group removal, rejected writes and crashes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

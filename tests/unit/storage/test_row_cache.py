@@ -1,7 +1,5 @@
 """The row cache keeps recently read or written records, up to its capacity."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from itertools import pairwise

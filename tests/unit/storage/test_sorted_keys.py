@@ -1,7 +1,5 @@
 """Lazily sorted keys: every range is complete and in order."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Verification of tables that have valid checksums but invalid contents, as a bug in the writer would produce."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

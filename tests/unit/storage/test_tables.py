@@ -1,7 +1,5 @@
 """Tables: writing from sorted entries, splitting, point lookups and range scans."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """If an orphaned worker has taken a table's file name, the engine retries and the node keeps running."""
 
-from __future__ import annotations
-
 from errno import EMFILE
 from pathlib import Path
 

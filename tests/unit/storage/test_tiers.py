@@ -1,7 +1,5 @@
 """Keyspaces of large records get tiered compactions, which write little and keep all data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The time index of the LSM engine's tables: its cost, old tables, corruption and rollbacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.core.keyspace import AFTER_KEYS

@@ -1,7 +1,5 @@
 """Repeated crashes during the creation of a log segment."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """Verification detects every corrupt byte that matters, in every kind of file."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from errno import EACCES
 from random import Random

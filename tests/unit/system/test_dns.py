@@ -1,7 +1,5 @@
 """Host names are resolved concurrently, and a result is kept until a newer one arrives."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from threading import Event
 

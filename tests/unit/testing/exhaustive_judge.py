@@ -4,8 +4,6 @@ It tries every order and shares nothing with the real checker, so it has no wind
 is legal if every reported revision identifies one state of the key, and these revisions increase from state to state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Large single-key histories with concurrent clients, slow replies, unknown outcomes and injected violations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """The parser of register_histories.txt, which has histories drawn as timelines and their expected verdicts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

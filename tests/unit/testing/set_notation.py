@@ -8,8 +8,6 @@
 - A line may begin with a key, as in ``s: 1 add x 0 1``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checkers for the fraction of answered operations, and for timely rejection on the minority side."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.testing import History, Operation, Outcome, availability, refusal

@@ -1,7 +1,5 @@
 """The convergence checkers, which compare replicas by their final reads and by their digests."""
 
-from __future__ import annotations
-
 from kvbus.testing import History, Operation, convergence, digests_converged
 from tests.unit.testing.set_notation import set_history
 

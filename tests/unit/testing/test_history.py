@@ -1,7 +1,5 @@
 """Validation of the operations in a history, and the recorder."""
 
-from __future__ import annotations
-
 from threading import Thread
 from typing import Any
 

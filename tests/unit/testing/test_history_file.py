@@ -1,7 +1,5 @@
 """History files round-trip, and an invalid line is reported with the fix."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Histories with known verdicts, checked by both the linearizability checker and the brute-force checker."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.testing import History, linearizability

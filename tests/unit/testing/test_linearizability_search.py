@@ -1,7 +1,5 @@
 """The linearizability search, compared with the brute-force checker and run on histories of realistic size."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

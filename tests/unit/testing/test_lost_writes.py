@@ -1,7 +1,5 @@
 """The lost-writes checker for sets, which detects lost, resurrected and invented elements."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.testing import History, lost_writes

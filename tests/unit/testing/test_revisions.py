@@ -1,7 +1,5 @@
 """The checker that revisions increase in real-time order."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

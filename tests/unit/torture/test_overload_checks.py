@@ -1,7 +1,5 @@
 """Each condition of the overload checkers fails on its own."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvbus.torture.checks.overload import Garbage, Period, Sample, backlog, fairness, goodput, latency

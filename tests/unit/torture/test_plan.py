@@ -1,7 +1,5 @@
 """Torture plans: generation, serialization and shrinking."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

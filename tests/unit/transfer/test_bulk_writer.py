@@ -1,7 +1,5 @@
 """How ``kvbus load`` handles records that the cluster does not store at the first attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

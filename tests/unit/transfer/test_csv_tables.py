@@ -1,7 +1,5 @@
 """CSV input with custom column names and encodings, and the CSV output of ``kvbus dump``."""
 
-from __future__ import annotations
-
 import csv
 from io import BufferedReader, BytesIO, StringIO
 

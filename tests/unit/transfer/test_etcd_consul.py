@@ -1,7 +1,5 @@
 """``kvbus load`` with exports from etcd and Consul."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The decoder accepts the encodings that stock CBOR libraries produce, within the limits of the shortest form."""
 
-from __future__ import annotations
-
 import pytest
 from cbor2 import CBORTag
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Gossip digests: round trips, size, and rejection of malformed input."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """The fast-path codec for plain requests and replies agrees with the CBOR library."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Encoding of completed calls as reply bodies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

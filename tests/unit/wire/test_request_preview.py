@@ -1,7 +1,5 @@
 """The preview of a request agrees with the decoded request, whether or not the preview decodes it."""
 
-from __future__ import annotations
-
 from hypothesis import example, given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Parsing of client frames into columns: validation, error codes and batching."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 from weakref import ReferenceType, ref

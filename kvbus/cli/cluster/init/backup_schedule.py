@@ -1,7 +1,5 @@
 """The files that schedule backups: a systemd timer for one machine or a Kubernetes CronJob, and a Prometheus rule."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """The ``kvbus init`` command and the deployment steps that it prints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

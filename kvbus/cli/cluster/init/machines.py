@@ -1,7 +1,5 @@
 """Parsing and validation of the machine list in ``kvbus init --members``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The configuration files of the nodes in the directory of ``kvbus init``: their names, checks and addresses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The output of ``kvbus init``: one directory per machine, for a new cluster or for joining nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Creation of several files and directories at once, so that a failure leaves none of them behind."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from pathlib import Path

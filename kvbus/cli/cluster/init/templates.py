@@ -1,7 +1,5 @@
 """The files for Prometheus, Grafana and Kubernetes that ship with kvbus, and their copies for one cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The entry point inside the lab's namespaces. It starts the nodes and runs the scenario or the user's command."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from typing import Annotated

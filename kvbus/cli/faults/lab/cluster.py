@@ -1,7 +1,5 @@
 """The lab's cluster: one node process in each network namespace, and queries for the state of their links."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

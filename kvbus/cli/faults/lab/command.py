@@ -1,7 +1,5 @@
 """``kvbus lab``: run the built-in scenario or a user's command, and create network partitions inside the lab."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, cast
 
 import typer

@@ -13,8 +13,6 @@ private mount namespace. Nothing is created on the host, so no cleanup is needed
 processes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -6,8 +6,6 @@ outside the nodes' namespaces uses the bridge's own address. The rules do not ap
 always reach every node.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The lab's observer, which sends requests to individual nodes. It checks each reply and records its latency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import perf_counter

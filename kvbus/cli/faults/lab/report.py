@@ -1,7 +1,5 @@
 """The report of the lab's scenario: its observations, measured durations and checks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 

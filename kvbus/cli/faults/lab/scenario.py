@@ -1,7 +1,5 @@
 """The lab's built-in scenario, which checks a two-way and a one-way network partition and the recovery from each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from itertools import count

@@ -1,7 +1,5 @@
 """The cluster as the console draws it: the results of ``kvbus status``, ``kvbus check`` and ``kvbus top``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """``kvbus ui``: serve the web console."""
 
-from __future__ import annotations
-
 import secrets
 from asyncio import Event
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Keys as the console shows them: a page of the list, and one key with its values, TTLs, version and replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import cast

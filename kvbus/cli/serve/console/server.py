@@ -1,7 +1,5 @@
 """The console's HTTP server: its files, and its additions to the gateway's API, which all require the token."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """The ``kvbus top`` command, which polls every node and redraws the screen once per second."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

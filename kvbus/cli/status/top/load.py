@@ -1,7 +1,5 @@
 """The parts of ``kvbus top`` that show where the load comes from: keyspaces, refusals and background work."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 

@@ -1,7 +1,5 @@
 """Rendering of one ``kvbus top`` frame: notes about problems and repairs, followed by one row per node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from rich import box

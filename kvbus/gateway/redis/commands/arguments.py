@@ -1,7 +1,5 @@
 """The parsing of numbers, times and scan options, with the rules and the error messages of Redis."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from decimal import Context, Decimal

@@ -1,7 +1,5 @@
 """The commands on hashes, which are the maps of a typed keyspace."""
 
-from __future__ import annotations
-
 from kvbus.gateway.redis.commands.arguments import decimal, decimal_sum, integer, integer_sum, scan_options
 from kvbus.gateway.redis.replies import OK, RedisError, Reply, arity_error
 from kvbus.gateway.redis.view import View

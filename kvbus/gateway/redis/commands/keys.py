@@ -1,7 +1,5 @@
 """The commands that apply to keys of any type, including those for TTLs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvbus.core.typed.writes import ITEM_OVERHEAD_BYTES

@@ -1,7 +1,5 @@
 """Compact, read-only sets and hashes, which let a command use more of them than would fit into memory as objects."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence

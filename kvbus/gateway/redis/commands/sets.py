@@ -1,7 +1,5 @@
 """The commands on sets, which need a typed keyspace."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

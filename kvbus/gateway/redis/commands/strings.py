@@ -1,7 +1,5 @@
 """The commands on strings and counters."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvbus.gateway.redis.commands.arguments import (

@@ -3,8 +3,6 @@
 Source: docs/reference/gateway.md, "Commands".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

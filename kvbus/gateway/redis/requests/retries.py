@@ -1,7 +1,5 @@
 """Retries during a failover, and the error reply for a request that has finally failed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -11,8 +11,6 @@ A turn ends by itself, so a dead gateway blocks nobody. Turns are only advice, b
 revisions. A wrong clock or a gateway that ignores turns can cost fairness, but not atomicity.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

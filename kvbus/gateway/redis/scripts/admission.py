@@ -1,7 +1,5 @@
 """Admission control for scripts: the queue in front of the workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncGenerator

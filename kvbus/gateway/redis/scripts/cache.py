@@ -1,7 +1,5 @@
 """The script cache, and the flags in the first line of a script."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from hashlib import sha1
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The Redis commands that a script sends with ``redis.call`` and ``redis.pcall``."""
 
-from __future__ import annotations
-
 from kvbus.core.transaction import MAX_KEYS
 from kvbus.gateway.redis.commands.arguments import checked_keys
 from kvbus.gateway.redis.commands.table import COMMANDS, unsupported

@@ -3,8 +3,6 @@
 Source: Valkey 8.0.1, ``deps/lua/src/lua_cjson.c``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from math import isfinite

@@ -3,8 +3,6 @@
 Source: Valkey 8.0.1, ``src/script_lua.c``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The adapter for lupa, which has no type annotations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from importlib import import_module
 from typing import Any, NoReturn, Protocol

@@ -3,8 +3,6 @@
 A frame is a length and a CBOR array. Unlike ``pickle``, that format cannot make its reader run code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from operator import attrgetter

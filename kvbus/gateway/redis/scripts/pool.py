@@ -1,7 +1,5 @@
 """The worker processes that run scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 ``sandbox.lua`` builds the script's globals. It reaches Python only through one function, which no script can refer to.
 """
 
-from __future__ import annotations
-
 from hashlib import sha1
 from importlib.resources import files
 from time import process_time

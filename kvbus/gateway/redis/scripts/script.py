@@ -1,7 +1,5 @@
 """One call of a script, as the gateway sees it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from random import getrandbits

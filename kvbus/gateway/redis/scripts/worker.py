@@ -1,7 +1,5 @@
 """The main program of a script worker. It serves one request at a time until its standard input is closed."""
 
-from __future__ import annotations
-
 import resource
 import signal
 import sys

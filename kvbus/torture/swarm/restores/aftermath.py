@@ -1,7 +1,5 @@
 """The faults that follow an adoption. A restored cluster must survive them as any other cluster does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """An application that stays connected while its cluster is restored, and the check of its acknowledged writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The fault that boots a clone of a member's machine for a while, with the member's configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import cast

@@ -5,8 +5,6 @@ cluster then suffers further faults (:mod:`.aftermath`), and is restored a secon
 restored without that command, and two of its nodes must then serve, once a reported loss has been accepted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping
 from itertools import islice
 from random import Random

@@ -3,8 +3,6 @@
 Source: PROTOCOL.md, "Explain".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise

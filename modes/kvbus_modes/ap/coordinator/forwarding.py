@@ -5,8 +5,6 @@ have been applied. Any failure in transit is therefore reported as ``timeout``. 
 reason of its own, such as a full disk, nothing was written, and one other replica gets the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, cast

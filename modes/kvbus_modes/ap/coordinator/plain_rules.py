@@ -8,8 +8,6 @@ reply could replace newer writes.
 "Without a context" means that the context is None. An *empty* context (``b""``) is different: it covers no versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvbus.core.keyspace import Keyspace

@@ -1,7 +1,5 @@
 """Replies to clients, built from completed batches: version tokens, errors, the ``degraded`` flag and receipts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 

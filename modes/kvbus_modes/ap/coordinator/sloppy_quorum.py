@@ -5,8 +5,6 @@ record of a key cannot report the key as absent, because an owner may have it. F
 records to the owners (see ``repair/hinted_handoff.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.core.links import Links

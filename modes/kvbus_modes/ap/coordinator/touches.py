@@ -4,8 +4,6 @@ A touch reads first, because the local replica may have missed a put or a delete
 record with the new expiry. It creates no new version, so the coordinator does not have to be a replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The *token* of a typed write is its encoded result instead of a causal context. 
 sets the column ``contexts``: None marks a write that must also apply to the versions that other replicas report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from kvbus.core.keyspace import Keyspace

@@ -1,7 +1,5 @@
 """The state of a write batch in flight: its new versions and the quorum state of its operations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus.core.keyspace import Keyspace

@@ -1,7 +1,5 @@
 """The interface between replication (:mod:`writes`) and the rules of plain, typed and touch writes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

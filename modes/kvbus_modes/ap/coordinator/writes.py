@@ -8,8 +8,6 @@ The rules of each kind of write are in :mod:`plain_rules`, :mod:`typed_rules` an
 versions, and they decide which writes are repeated if a replica reports versions that the coordinator has missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from math import ceil

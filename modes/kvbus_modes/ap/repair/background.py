@@ -5,8 +5,6 @@ to the task's peer and resumes the task with the payload of the response. If a p
 return value is sent to that peer as the response. The node's pacer sets the pauses between the time slices.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Generator
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ later:
 - In the fifth round, and in every sixth round after it, all owners reconcile.
 """
 
-from __future__ import annotations
-
 from kvbus.core.topology import Topology
 from kvbus.core.types import NodeIndex, NodeMask
 

@@ -1,7 +1,5 @@
 """Lets a background task wait for an fsync, so that it does not act on records that a power failure could undo."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from kvbus_modes.ap.repair.background import AWAIT_SYNC, PeerCannotServe, PeerRequest

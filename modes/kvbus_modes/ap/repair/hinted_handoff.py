@@ -7,8 +7,6 @@ until a later pass delivers it.
 A partition of a keyspace is identified by the ``prefix`` of its keys in the storage engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 
 from kvbus.core.keyspace import AFTER_ALL, Keyspace, partition_of_key

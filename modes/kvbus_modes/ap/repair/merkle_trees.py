@@ -6,8 +6,6 @@ built again.
 A partition of a keyspace is identified by the ``prefix`` of its keys in the storage engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator, Iterator, Sequence
 from contextlib import suppress
 

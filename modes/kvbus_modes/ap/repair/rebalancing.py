@@ -19,8 +19,6 @@ still read, and the target reconciles with all other owners. If the target's own
 that replica and starts again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

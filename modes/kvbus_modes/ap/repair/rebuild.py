@@ -8,8 +8,6 @@ A corrupt replica cannot be compared, and it may hold the last copy of an acknow
 readable records and then names the peer. Only the operator may discard the other records, by emptying that peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import product

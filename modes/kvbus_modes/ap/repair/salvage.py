@@ -1,7 +1,5 @@
 """Salvage, which sends other nodes the readable records of a partition and skips its corrupt blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Sequence
 from itertools import count
 

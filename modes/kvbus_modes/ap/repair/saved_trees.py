@@ -1,7 +1,5 @@
 """The state of anti-entropy that survives a clean restart. Source: FORMATS.md, "Node metadata files"."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Container
 from struct import Struct

@@ -1,7 +1,5 @@
 """The WRITE frames in which background tasks send records to other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 
 from kvbus.core.types import NodeIndex

@@ -14,8 +14,6 @@ backlog to the pacer, which gives it more time the more garbage it finds and the
 Source: PEER_PROTOCOL.md, "Tombstone garbage collection".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import inf

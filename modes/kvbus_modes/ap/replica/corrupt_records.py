@@ -17,8 +17,6 @@ Three events trigger a repair. They differ in what happens if the record is also
 If too few intact replicas remain, reads therefore report the corruption until the key is overwritten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import reduce

@@ -3,8 +3,6 @@
 The stamp is a hash of the whole record, because a touch changes a record without changing its context.
 """
 
-from __future__ import annotations
-
 from mmh3 import mmh3_x64_128_digest
 
 from kvbus.core.keyspace import Keyspace, partition_of_key

@@ -4,8 +4,6 @@ Hints are kept in memory, and their number is limited. Anti-entropy repairs any 
 restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 

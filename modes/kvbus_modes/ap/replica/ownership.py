@@ -12,8 +12,6 @@ cases:
 A coordinator that uses a stale epoch is notified of the newer topology before its request is rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kvbus.core.keyspace import partition_of_key

@@ -1,7 +1,5 @@
 """The replica's handlers for WRITE, READ and SCAN requests from peers."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import NamedTuple

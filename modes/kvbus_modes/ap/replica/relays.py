@@ -6,8 +6,6 @@ coordinator's data centre can satisfy the quorum. If a relay does not confirm th
 stores hints for the owners behind that relay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 

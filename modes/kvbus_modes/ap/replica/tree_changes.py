@@ -8,8 +8,6 @@ Invariant: a tree is built by a scan, and holds the stored record of each key th
 ``reached``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from operator import itemgetter

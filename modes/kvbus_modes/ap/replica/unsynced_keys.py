@@ -1,7 +1,5 @@
 """The keys whose latest local change is not durable yet. Only reads of these keys wait for the commit log."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import chain

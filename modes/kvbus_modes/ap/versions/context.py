@@ -16,8 +16,6 @@ Clients receive a watermark in another form (see :mod:`seals`).
 Source: RECORD.md, "Context"; Preguiça et al., "Dotted Version Vectors" (2010).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import pairwise

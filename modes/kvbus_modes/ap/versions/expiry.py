@@ -1,7 +1,5 @@
 """Expiry: the remaining TTLs of a record's values, and the time at which all its versions are deleted or expired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from operator import itemgetter

@@ -4,8 +4,6 @@ The version algebra assumes well-formed records, so every incoming record is val
 layout are checked at fixed offsets. All others are decoded and checked against every rule of RECORD.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kvbus_modes.ap.versions.overwrites import MANY, all_simple, can_replace

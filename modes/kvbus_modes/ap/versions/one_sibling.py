@@ -4,8 +4,6 @@ The functions work on the encoded bytes and do not decode contexts. They return 
 :mod:`siblings`, and the unit tests compare the two.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 
 from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY_BYTES, VECTOR_OF_ONE, covers

@@ -10,8 +10,6 @@ The unit tests compare the fast paths with the general ones.
 Source: RECORD.md, "Record" and "Context".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import compress, pairwise, repeat

@@ -13,8 +13,6 @@ A pruned sibling keeps its dot. A new version would survive a concurrent delete 
 Source: RECORD.md, "Pruning".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from operator import eq, itemgetter

@@ -4,8 +4,6 @@
 RECORD.md, "Record".
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from math import inf

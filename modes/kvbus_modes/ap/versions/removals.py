@@ -9,8 +9,6 @@ Ending the lease on every purge would be equally safe. However, each new lease a
 that is written afterwards, until :mod:`pruning` removes the entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kvbus_modes.ap.versions.siblings import EpochLease, joined_vector

@@ -7,8 +7,6 @@ watermark. It becomes a watermark again only in a write to the same key.
 Source: RECORD.md, "Contexts of clients".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

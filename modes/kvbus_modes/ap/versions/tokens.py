@@ -1,7 +1,5 @@
 """The display of causal contexts. The command line imports this module without the rest of the mode."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvbus_modes.ap.versions.context import Context

@@ -4,8 +4,6 @@ A touched sibling keeps its dot and its context, so every write that replaces th
 copy. A touch therefore cannot undo a delete or conflict with a put.
 """
 
-from __future__ import annotations
-
 from kvbus_modes.ap.versions.context import ENTRY_BYTES
 from kvbus_modes.ap.versions.record import (
     HEAD_BYTES,

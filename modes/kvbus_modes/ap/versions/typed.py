@@ -12,8 +12,6 @@ A read folds the siblings into one state. A write folds them too, and stores one
 Source: RECORD.md, "Typed state".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf

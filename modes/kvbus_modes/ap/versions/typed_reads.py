@@ -1,7 +1,5 @@
 """Reads the records of typed keyspaces. The siblings of a record are folded into one value (see :mod:`typed`)."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.core.typed.values import encode_value

@@ -5,8 +5,6 @@ records in their acknowledgements, and :func:`repeat_removals` then removes thos
 repeated. The state is defined in :mod:`typed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple

@@ -5,8 +5,6 @@ when a replica stores the result. These functions work directly on the bytes. Th
 and the caller then decodes the context. Source: RECORD.md, "Context".
 """
 
-from __future__ import annotations
-
 from struct import Struct
 
 from kvbus_modes.ap.versions.context import ACTOR_BYTES, ENTRY_BYTES, VECTOR_OF_ONE

@@ -14,8 +14,6 @@ snapshot, so a group is *unrepairable* if its intact replicas all need one. Only
 Source: PEER_PROTOCOL.md, "CP frames".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf

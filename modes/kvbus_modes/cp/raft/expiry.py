@@ -4,8 +4,6 @@ A *pass* reads the partitions of one group in which a record may have expired. T
 gone, so the next pass repeats a removal that was not committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf

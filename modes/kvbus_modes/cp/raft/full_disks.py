@@ -5,8 +5,6 @@ log, and with it the deletes that could free space. If a disk fills while such a
 stores the entry in its reserve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 

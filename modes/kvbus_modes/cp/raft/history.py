@@ -10,8 +10,6 @@ therefore start and stop at the same entry, although they learn of the setting `
 Source: FORMATS.md, "History records".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

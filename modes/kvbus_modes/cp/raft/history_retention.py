@@ -5,8 +5,6 @@ applies the entries that it has inherited and its own previous proposal. Otherwi
 history twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

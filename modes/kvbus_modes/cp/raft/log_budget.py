@@ -1,7 +1,5 @@
 """Raft log retention. The entries that a node keeps for lagging members share one memory budget."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 

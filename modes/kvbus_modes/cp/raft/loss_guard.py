@@ -5,8 +5,6 @@ detect that its log predates the loss. If that log has writes that the group lac
 copy. The node then stays apart like any other diverged node, instead of accepting a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

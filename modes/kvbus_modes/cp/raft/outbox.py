@@ -1,7 +1,5 @@
 """Encodes and sends Raft messages. The heartbeats of all groups to one peer share a frame."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from functools import lru_cache

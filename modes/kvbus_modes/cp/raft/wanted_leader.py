@@ -1,7 +1,5 @@
 """The choice of the member that should lead a Raft group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple

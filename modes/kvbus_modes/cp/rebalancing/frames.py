@@ -1,7 +1,5 @@
 """The frames that transfer a replica from a source node to a target node. Source: PEER_PROTOCOL.md."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from struct import Struct

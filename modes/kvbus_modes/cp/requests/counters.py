@@ -13,8 +13,6 @@ An entry has one expiry time for all its keys, so a receipt is stored with the e
 means nothing for the receipt: lookups ignore it, and the removal of expired records skips receipts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kvbus.core.typed.writes import Increment, incremented

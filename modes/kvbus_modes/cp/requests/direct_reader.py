@@ -4,8 +4,6 @@ If a majority of the voters is still in the leader's term after the get began, n
 The leader's commit index then includes every acknowledged write, and every entry that a follower has served.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from kvbus.core.keyspace import Keyspace, partition_of_key

@@ -14,8 +14,6 @@ A request is in one of four phases:
 A write whose outcome is unknown is never retried.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Serves the requests that other nodes forward to this node, because they believe that it leads the group."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from functools import partial

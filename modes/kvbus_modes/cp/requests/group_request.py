@@ -3,8 +3,6 @@
 Each kind of request has its own type. On the wire, all kinds share the layout ``Rows``. All keys are engine keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, cast

@@ -1,7 +1,5 @@
 """Separates new data, which a full disk refuses, from the writes that can free space."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The state of an in-flight request to one Raft group. :mod:`.dispatch` describes the phases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum

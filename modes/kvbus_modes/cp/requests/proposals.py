@@ -1,7 +1,5 @@
 """Turns the writes that a leader has received in one step of the node into Raft log entries."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Batching of puts under load. A frame, a log entry and an fsync cost about the same for few puts as for many."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvbus.core.request import Options, RequestColumns

@@ -15,8 +15,6 @@ Reads that cannot take this path fall back to the leader, like writes (see :mod:
 Source: Ongaro's thesis, 6.4 (ReadIndex); PEER_PROTOCOL.md, "CP frames".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Turns client operations into one request per Raft group, and passes each to the dispatcher or to a stale read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

@@ -9,8 +9,6 @@ if none uses a key that an earlier one writes.
 As in other requests, revisions appear only in ``expected`` and as the first item of each result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import cast

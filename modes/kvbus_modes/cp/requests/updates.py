@@ -3,8 +3,6 @@
 :mod:`.counters` explains why this is safe, and how an increment with an id is deduplicated.
 """
 
-from __future__ import annotations
-
 from kvbus.core.typed.values import ABSENT, decode_value, encode_value
 from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt

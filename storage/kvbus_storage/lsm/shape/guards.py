@@ -7,8 +7,6 @@ A keyspace with many large records is *tiered* (see :mod:`.tiers`). It gets a gu
 table mixes its records with small ones. These two guards are the only record of that decision.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -16,8 +16,6 @@ would need twice the space for the same gain, and would stall the flushes.
 Sizes are uncompressed, as those of memtables are.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
