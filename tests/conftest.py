@@ -35,11 +35,11 @@ gc.set_threshold(50_000)
 # By default, pytest shows the values in a failed assertion only for test modules, and not for support modules.
 pytest.register_assert_rewrite("tests.live", "tests.sim", "tests.unit")
 
+# If the variable CI is set, Hypothesis derandomizes by default, and would then ignore the seed.
+_SEEDED = settings(derandomize=False, print_blob=True, max_examples=_EXAMPLES)
 # A deadline measures the machine rather than the code. CI machines are shared, and local machines may be slow.
-settings.register_profile("home", deadline=2000, print_blob=True, max_examples=_EXAMPLES)
-settings.register_profile(
-    "ci", deadline=None, print_blob=True, max_examples=_EXAMPLES, suppress_health_check=[HealthCheck.too_slow]
-)
+settings.register_profile("home", _SEEDED, deadline=2000)
+settings.register_profile("ci", _SEEDED, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("ci" if IN_CI else "home")
 
 
