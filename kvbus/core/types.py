@@ -8,7 +8,7 @@ NodeIndex = NewType("NodeIndex", int)
 The initial members are numbered in the order of their sorted names.
 """
 
-type NodeMask = int
+NodeMask = int
 """A set of nodes, in which the bit ``1 << node`` stands for the node with that short id."""
 
 Partition = NewType("Partition", int)

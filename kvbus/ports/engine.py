@@ -483,7 +483,7 @@ class RecordTimes(NamedTuple):
     writes: Callable[[Sequence[bytes]], Sequence[float]]
 
 
-type Pairs = list[tuple[bytes, bytes]]
+Pairs = list[tuple[bytes, bytes]]
 """A list of ``(key, record)`` pairs."""
 
 
@@ -501,7 +501,7 @@ class SearchStep(NamedTuple):
     examined: Sequence[bytes]
 
 
-type Search = Iterator[SearchStep]
+Search = Iterator[SearchStep]
 """A search in key order. The next write or commit invalidates it."""
 
 

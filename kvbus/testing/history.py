@@ -20,11 +20,11 @@ from typing import Literal, get_args
 from kvbus.errors import HistoryError
 from kvbus.testing.wording import listed, quoted, seconds
 
-type Kind = Literal["put", "get", "delete", "cas", "add", "remove", "read"]
-type Outcome = Literal["ok", "failed", "unknown"]
+Kind = Literal["put", "get", "delete", "cas", "add", "remove", "read"]
+Outcome = Literal["ok", "failed", "unknown"]
 
-KINDS: tuple[Kind, ...] = get_args(Kind.__value__)
-OUTCOMES: tuple[Outcome, ...] = get_args(Outcome.__value__)
+KINDS: tuple[Kind, ...] = get_args(Kind)
+OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
 REGISTER_KINDS: tuple[Kind, ...] = ("put", "get", "delete", "cas")
 SET_KINDS: tuple[Kind, ...] = ("add", "remove", "read")
 

@@ -1,7 +1,5 @@
 """The collection of the asyncio client."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
@@ -39,7 +37,7 @@ if TYPE_CHECKING:
 class AsyncCollection[T]:
     """A :class:`Collection` whose methods must be awaited. :meth:`AsyncClient.collection` creates it."""
 
-    def __init__(self, client: AsyncClient, view: View[T]) -> None:
+    def __init__(self, client: "AsyncClient", view: View[T]) -> None:
         self._client, self._view, self._stored = client, view, view.keys.encode
 
     async def get(self, key: Key, **options: Unpack[ReadOptions]) -> T | None:
@@ -256,7 +254,7 @@ class AsyncCollectionInTransaction[T](TransactionWrites[T]):
 class _Decoded[R, T]:
     """A watch or a feed, and the decoder of its changes."""
 
-    def __init__(self, source: AsyncChanges[R], decode: ChangeDecoder[T]) -> None:
+    def __init__(self, source: "AsyncChanges[R]", decode: ChangeDecoder[T]) -> None:
         self._source, self._decode = source, decode
 
     async def aclose(self) -> None:
