@@ -120,7 +120,8 @@ if child:
     assert os.waitpid(child, 0)[1] == 0
     print("both")
 """
-    done = run_program(sys.executable, "-c", code, node.address, timeout=60)
+    # Python warns about a fork while another thread runs, which is the case that this test needs.
+    done = run_program(sys.executable, "-W", "ignore:This process", "-c", code, node.address, timeout=60)
     assert (done.returncode, done.stdout, done.stderr) == (0, "both\n", "")
 
 

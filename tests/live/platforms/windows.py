@@ -24,6 +24,7 @@ if __name__ == "sitecustomize":
         "zmq",
     ):
         __import__(loaded)
+    sys.modules["asyncio.events"]._get_event_loop_policy()
     sys.platform = "win32"
     sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "uvloop")))
     del os.geteuid, os.getuid, os.fork, os.register_at_fork, os.uname, os.O_CLOEXEC, os.O_DIRECTORY

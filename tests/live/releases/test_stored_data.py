@@ -43,6 +43,11 @@ def test_directories_backup_and_dump_of_a_release_open(tmp_path, version):
     source, folder, backups = tmp_path / version, tmp_path / "c", str(tmp_path / "backups")
     dumps = {keyspace: tmp_path / f"{keyspace}.jsonl" for keyspace in KEYSPACES}
     extract(RELEASES[version], source)
+    # From Python 3.14 on, a dataclass with slots refuses the properties that 0.3.0 and 0.4.0 build with attrgetter.
+    if version in ("0.3.0", "0.4.0"):
+        tick = source / "kvbus/core/tick.py"
+        text = tick.read_text(encoding="utf-8")
+        tick.write_text(text.replace("attrgetter(name)", "lambda self: getattr(self, name)"), encoding="utf-8")
     with closing(LocalCluster(folder)) as cluster:
         old = LocalCluster(folder, partial(run_code_of, source))
         old.up(3, SETTINGS)
