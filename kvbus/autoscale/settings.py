@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import fields
 from difflib import get_close_matches
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, model_validator
 
@@ -70,7 +70,7 @@ class AutoscaleSettings(Section):
     dry_run: bool = False
 
     @model_validator(mode="after")
-    def _check_consistency(self) -> AutoscaleSettings:
+    def _check_consistency(self) -> Self:
         if self.max < self.min:
             raise ValueError(f"max ({self.max}) is less than min ({self.min})")
         for name in sorted(self.model_fields_set & _PROVIDERS_BY_SETTING.keys()):
