@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 from time import time
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 from tests.live.local_cluster import LocalCluster, open_here
@@ -50,23 +51,28 @@ class Prometheus:
         self._process.kill()
         self._process.wait()
 
+    def _get(self, path: str) -> Any:
+        try:
+            with open_here(f"http://{self._address}/api/v1/{path}", timeout=10) as answer:
+                return json.load(answer)["data"]
+        except HTTPError as error:
+            # A starting server responds with 503, and the error holds that response open.
+            error.close()
+            raise
+
     def ask(self, expression: str) -> list[dict[str, Any]]:
         """Return the series of an expression since the server started."""
         query = urlencode({"query": expression, "start": self._began, "end": time(), "step": 1})
-        with open_here(f"http://{self._address}/api/v1/query_range?{query}", timeout=10) as answer:
-            found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
-        return found
+        return self._get(f"query_range?{query}")["result"]
 
     def ask_at(self, expression: str, at: float) -> list[dict[str, Any]]:
         """Return the result of an instant query for a Unix time."""
         query = urlencode({"query": expression, "time": at})
-        with open_here(f"http://{self._address}/api/v1/query?{query}", timeout=10) as answer:
-            return json.load(answer)["data"]["result"]
+        return self._get(f"query?{query}")["result"]
 
     def firing(self) -> set[tuple[str, str]]:
         """Return the watched alerts that are firing, each with its member label, if any."""
-        with open_here(f"http://{self._address}/api/v1/alerts", timeout=10) as answer:
-            alerts = json.load(answer)["data"]["alerts"]
+        alerts = self._get("alerts")["alerts"]
         return {
             (each["labels"]["alertname"], each["labels"].get("member", ""))
             for each in alerts
