@@ -155,7 +155,11 @@ def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Calla
 
     A quota would otherwise stop the restore of a keyspace that was above it, or that now has fewer nodes. A history
     would store every value a second time.
+
+    Raises:
+        ClientError: A setting may be missing. ``warn`` has received the command that sets it.
     """
+    error: ClientError | None = None
     for name, _, backup in targets:
         late = {key: value for key, value in non_default_settings(backup).items() if key in _LATE_SETTINGS}
         if late and name not in before.keyspaces:
@@ -164,6 +168,10 @@ def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Calla
                 command = f"kvbus keyspace set {name} {' '.join(option_words(late))}"
                 setting = "quota" if backup.quota_bytes else "history"
                 warn(f"keyspace {name} may lack its {setting} ({reply.message}); to set it, run: {command}")
+                error = reply
+    if error is not None:
+        message = "all keys were restored, but settings may be missing; run the commands above to complete the restore"
+        raise type(error)(message, definite=error.definite)
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:

@@ -9,6 +9,7 @@ from time import sleep
 import pytest
 
 from kvbus import Conflict
+from kvbus.cli.output import EXIT_NOT_FOUND, EXIT_REFUSED
 from kvbus.transfer.export import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.single_node import client, kvbus, node
@@ -94,6 +95,32 @@ def test_restart_revisions_leaves_the_keyspace_settings_alone(kvbus, client, tmp
     done = kvbus("load", file, "--ks", "restarted", "--restart-revisions")
     assert (done.returncode, "fencing token" in done.stderr) == (0, True)
     assert "rev_base" not in client.hello()["keyspaces"]["restarted"]
+
+
+def test_load_stores_nothing_in_an_empty_keyspace_whose_revisions_it_cannot_raise(tmp_path):
+    keys, file = tmp_path / "c" / "keys", tmp_path / "dump.jsonl"
+    for arguments in ([], ["shop", "--role", "write"]):
+        assert run_kvbus("keygen", *arguments, "--keys", str(keys)).returncode == 0
+    with local_cluster(tmp_path / "c", mode="cp", secure=True) as cluster:
+        address = cluster.node("n1").client
+
+        def run(*arguments, key="admin", status=0):
+            done = run_kvbus("--key", str(keys / f"{key}.key"), *map(str, arguments), "--connect", address)
+            assert done.returncode == status, done.stderr
+            return done.stderr
+
+        run("put", "account", "100")
+        run("dump", "--output", file)
+        for name in ("raised", "restarted"):
+            run("keyspace", "add", name, "--mode", "cp")
+        message = run("load", file, "--ks", "raised", key="shop", status=1)
+        assert ("admin role" in message, "--restart-revisions" in message) == (True, True)
+        run("load", file, "--ks", "restarted", "--restart-revisions", key="shop")
+        cluster.stop("n3")
+        assert "no reply from n3" in run("load", file, "--ks", "raised", status=EXIT_REFUSED)
+        run("get", "account", "--ks", "raised", status=EXIT_NOT_FOUND)
+        cluster.restore()
+        assert "fencing token" not in run("load", file, "--ks", "raised")
 
 
 @pytest.mark.parametrize("field", ['"dumped_at_ms": 1.5', '"dump_info": 3', '"dump_info": {"keyspaces": {"a": []}}'])
