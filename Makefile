@@ -133,7 +133,7 @@ bench: $(TOOLS)
 bench_peers = import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"]["bench"], sep="\n")
 bench-storage: $(TOOLS)
 	@$(BIN)/python -c '$(bench_peers)' | while read -r peer; do \
-	  $(PIP) install --only-binary=:all: "$$peer" || echo "$$peer cannot be installed and is left out"; \
+	  $(PIP) install --prefer-binary "$$peer" || echo "$$peer cannot be installed and is left out"; \
 	done
 	@$(BIN)/python -m benchmarks.storage
 

@@ -1,8 +1,8 @@
 """``python -m benchmarks.storage``: compare the LSM engine with other embedded stores in interleaved rounds.
 
-``make bench-storage`` installs the other engines and takes half an hour to an hour. The benchmark uses 22-byte keys in
-batches of 64. The kvbus engine and LevelDB have 256 MiB of memory each, and the other engines use their default cache
-sizes.
+``make bench-storage`` installs the other engines and takes half an hour to an hour. LevelDB's binding has no wheel, so
+it needs a C++ compiler and LevelDB's headers (``libleveldb-dev`` on Debian). The benchmark uses 22-byte keys in batches
+of 64. The kvbus engine and LevelDB have 256 MiB of memory each, and the other engines use their default cache sizes.
 """
 
 import json

@@ -69,7 +69,7 @@ class System:
     def missing(self) -> str | None:
         """Return a message that names the missing module and how to install it, or None if it is installed."""
         if find_spec(self.module) is None:
-            return f"{self.module} is not installed: make bench-storage installs it where there is a wheel"
+            return f"{self.module} is not installed: make bench-storage installs it"
         return None
 
 
