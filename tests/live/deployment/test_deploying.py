@@ -23,11 +23,10 @@ if restart a; then exit 1; fi
 ssh a 'mv /etc/away /etc/kvbus/cluster.key'
 restart a
 """
-# The fake pip refuses this wheel, as the real one refuses a wheel for a newer Python.
+# The fake pip refuses the wheel of this package, as the real one refuses a wheel for a newer Python.
 _CANNOT_INSTALL = """
-mv prod/kvbus-1.whl prod/kvbus-2.whl
-if programs a; then exit 1; fi
-ssh a test -x /opt/kvbus/bin/kvbus
+(package=newer-package; {upgrade}) || true
+for node in a b c; do ssh $node test -x /opt/kvbus/bin/kvbus; writable $node; done
 mv prod/kvbus-2.whl prod/kvbus-1.whl
 """
 # A node's incarnation grows with each start and is at least the number of 15 s periods since 2025. A replacement with a
@@ -61,10 +60,11 @@ def test_documented_commands_install_upgrade_and_replace_machines(tmp_path: Path
     need_lab()
     page = (CHECKOUT / "docs/operations/deploying.md").read_text(encoding="utf-8")
     before, after = page.split("## Replacing a machine\n")
-    before += (CHECKOUT / "docs/operations/upgrading.md").read_text(encoding="utf-8")
+    upgrade = commands((CHECKOUT / "docs/operations/upgrading.md").read_text(encoding="utf-8"))
+    failures = _CANNOT_START + _CANNOT_INSTALL.format(upgrade=upgrade) + _LOST
     # An operator's machine may have an Internet proxy configured.
     start = "set -euxo pipefail\nexport http_proxy=http://127.0.0.1:9\npackage=kvbus-package\n"
-    script = f"{start}{commands(before)}{_CANNOT_START}{_CANNOT_INSTALL}{_LOST}{commands(after)}{_SEEN}"
+    script = f"{start}{commands(before)}{upgrade}{failures}{commands(after)}{_SEEN}"
     (tmp_path / "page.sh").write_text(script, encoding="utf-8")
     (tmp_path / "stage").mkdir()
     enter = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
