@@ -8,7 +8,7 @@ also makes a backup of these keyspaces degraded, so that ``--keep`` does not del
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from time import monotonic
@@ -63,7 +63,7 @@ async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[st
     return {name: [*filter(None, map(Marker.decode, each))] for name, each in zip(keyspaces, values, strict=True)}
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
+@dataclass(kw_only=True, slots=True)
 class Restore:
     """The restore of ``targets`` from a backup, limited to the keys that start with ``prefix``.
 
@@ -75,6 +75,7 @@ class Restore:
         confirm_deletions: If it is set, the restore also deletes the selected keys that the backup lacks, after all
             writes. Without a prefix, it deletes them as soon as a quota refuses a write. The function receives their
             number in each keyspace before anything changes, and may raise an error.
+        has_all_settings: False if ``run`` has restored the keys, but could not set a quota or a history.
     """
 
     repository: Repository
@@ -88,6 +89,7 @@ class Restore:
     warn: Callable[[str], object]
     track_progress: Callable[[str, str], AbstractContextManager[Callable[[int, int], None]]]
     confirm_deletions: Callable[[Mapping[str, int]], object] | None = None
+    has_all_settings: bool = field(default=True, init=False)
 
     async def run(self, driver: Driver, survey: Survey, value_bytes: int) -> dict[str, Counts]:
         """Restore the keyspaces, and return the counts by target keyspace. ``value_bytes`` is the nodes' limit.
@@ -142,7 +144,7 @@ class Restore:
             except asyncio.CancelledError:
                 self.warn(f"interrupted; {_ADVICE}")
                 raise
-        await driver.run(restore_late_settings(targets, survey, self.warn))
+        self.has_all_settings = await driver.run(restore_late_settings(targets, survey, self.warn))
         return counts
 
     def _pages(self) -> list[tuple[Target, StoredPage]]:

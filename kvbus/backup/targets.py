@@ -150,16 +150,13 @@ def creation_fields(backup: KeyspaceBackup) -> dict[str, object]:
     return fields
 
 
-def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Callable[[str], object]) -> Procedure[None]:
+def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Callable[[str], object]) -> Procedure[bool]:
     """Set the quotas and histories of the keyspaces that a restore has created, after it has written their keys.
 
     A quota would otherwise stop the restore of a keyspace that was above it, or that now has fewer nodes. A history
-    would store every value a second time.
-
-    Raises:
-        ClientError: A setting may be missing. ``warn`` has received the command that sets it.
+    would store every value a second time. Return whether all settings were applied.
     """
-    error: ClientError | None = None
+    is_complete = True
     for name, _, backup in targets:
         late = {key: value for key, value in non_default_settings(backup).items() if key in _LATE_SETTINGS}
         if late and name not in before.keyspaces:
@@ -168,10 +165,8 @@ def restore_late_settings(targets: Sequence[Target], before: Survey, warn: Calla
                 command = f"kvbus keyspace set {name} {' '.join(option_words(late))}"
                 setting = "quota" if backup.quota_bytes else "history"
                 warn(f"keyspace {name} may lack its {setting} ({reply.message}); to set it, run: {command}")
-                error = reply
-    if error is not None:
-        message = "all keys were restored, but settings may be missing; run the commands above to complete the restore"
-        raise type(error)(message, definite=error.definite)
+                is_complete = False
+    return is_complete
 
 
 def raise_revisions(name: str, dumped_base: int, now_ms: int) -> Procedure[None]:

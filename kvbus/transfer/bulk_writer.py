@@ -89,7 +89,7 @@ class BulkWriter:
         clock: A function that returns the Unix time in seconds. If it is None, TTLs count from the time of the load
             instead of the time of the dump.
         prepare: A function that is called once before the first write of a dump to each keyspace. It receives the name
-            of that keyspace and the settings of the dumped keyspace.
+            of that keyspace and the settings of the dumped keyspace, and may return a reason to stop the load.
 
     Attributes:
         dumps: Collects the ``dump_info`` fields of the records.
@@ -104,7 +104,7 @@ class BulkWriter:
         tally: Tally,
         wait: Callable[[float], None] = sleep,
         clock: Callable[[], float] | None = time,
-        prepare: Callable[[str, Settings], None] = lambda keyspace, source: None,
+        prepare: Callable[[str, Settings], str] = lambda keyspace, source: "",
     ) -> None:
         self.dumps = Dumps()
         self._clock = clock
@@ -179,7 +179,10 @@ class BulkWriter:
             keyspace, source = named or self._only or DEFAULT_KEYSPACE, self.dumps.source(named)
             if source is not None and keyspace not in self._prepared:
                 self._prepared.add(keyspace)
-                self._prepare(keyspace, source)
+                if reason := self._prepare(keyspace, source):
+                    self._tally.stopped = reason
+                    self._report(chunk, problems)
+                    return
         failed = self._put(records)
         if failed and not self._tally.failed:
             self._tally.stored_before = chunk[min(failed)][0]
@@ -198,6 +201,9 @@ class BulkWriter:
             origin = "file" if chunk[0][0] else "database"
             for index, error in failed.items():
                 problems[index] = f"{readable(cast('Record', chunk[index][1]).key)}: {_error_text(error, origin)}"
+        self._report(chunk, problems)
+
+    def _report(self, chunk: Sequence[Entry], problems: Mapping[int, str]) -> None:
         for index, problem in sorted(problems.items()):
             self._tally.problems.append(f"line {line}: {problem}" if (line := chunk[index][0]) else problem)
 

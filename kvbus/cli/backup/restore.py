@@ -26,7 +26,7 @@ from kvbus.cli.confirmation import confirm
 from kvbus.cli.connection import ClusterConnection, connected
 from kvbus.cli.key_parts import KeyArguments
 from kvbus.cli.options import OutputOption
-from kvbus.cli.output import EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
+from kvbus.cli.output import EXIT_ERROR, EXIT_NOT_FOUND, Output, print_json, print_stderr, report_errors, say, waiting
 from kvbus.core.backup.marker import Marker
 from kvbus.errors import ConfigError
 
@@ -131,7 +131,7 @@ def restore(
         repository = Repository(location)
         name = choose_backup(repository.names(), at, location)
         with connected(cluster, routing="topology") as connection:
-            manifest, counts = asyncio.run(_restore(connection, repository, name, selection, at=at))
+            manifest, counts, has_all_settings = asyncio.run(_restore(connection, repository, name, selection, at=at))
     name = manifest.name
     if output is Output.JSON:
         summary = {"cluster": manifest.cluster, "taken_at_ms": manifest.taken_at_ms, "keys": manifest.keys}
@@ -147,6 +147,8 @@ def restore(
             details = "".join(f", {count:,} {what}" for what, count in others.items() if count)
             say(f"{keyspace}: {each.restored:,} keys restored from {name}{details}")
     report_degraded({source: manifest.keyspaces[source] for source in ks or manifest.keyspaces})
+    if not has_all_settings:
+        raise typer.Exit(EXIT_ERROR)
     if prefixes[0] and not any(any(asdict(each).values()) for each in counts.values()):
         print_stderr(f"no key in the backup starts with {prefix!r}{'' if parts is None else f' and the parts {parts}'}")
         raise typer.Exit(EXIT_NOT_FOUND)
@@ -154,7 +156,7 @@ def restore(
 
 async def _restore(
     connection: ClusterConnection, repository: Repository, name: str, selection: _Selection, *, at: str | None
-) -> tuple[Manifest, dict[str, Counts]]:
+) -> tuple[Manifest, dict[str, Counts], bool]:
     """Restore the backup ``name``, which was chosen by its date. Unless ``at`` is that name, check the choice first."""
     async with open_driver(connection, repository) as driver:
         started = monotonic()
@@ -196,7 +198,8 @@ async def _restore(
                 confirm_deletions=ask if selection.exact else None,
             )
             limits = cast("Mapping[str, int]", connection.hello["limits"])
-            return manifest, await operation.run(driver, survey, limits["value_bytes"])
+            counts = await operation.run(driver, survey, limits["value_bytes"])
+            return manifest, counts, operation.has_all_settings
         except CorruptBackup as error:
             if repository.was_deleted(name):
                 raise CorruptBackup(

@@ -300,3 +300,16 @@ def test_expiry_follows_the_cluster_if_the_clock_of_the_command_is_wrong(single,
             done = CliRunner().invoke(app, [*arguments, "--dir", str(single.folder), "-o", "json"])
             assert json.loads(done.stdout)["taken_at_ms"] == pytest.approx(time.time() * 1000, abs=60_000)
         assert 500_000 < client.get(b"i/session", keyspace="timed", with_ttl=True).ttl_ms <= 600_000
+
+
+def test_restore_that_cannot_set_a_history_reports_its_keys_and_fails(single, tmp_path):
+    kvbus(single, "keyspace", "add", "events", "--mode", "cp", "--history-ms", 60_000)
+    events = fill(single, "events", 3)
+    kvbus(single, "backup", tmp_path / "backups", "--ks", "events")
+    kvbus(single, "keyspace", "drop", "events", "--yes")
+    # A cluster with the maximum number of partitions cannot have a history.
+    with local_cluster(tmp_path / "c", nodes=1, settings=partitions(65_536) + "raft_groups = 1\n") as cluster:
+        output = kvbus(cluster, "restore", tmp_path / "backups", code=1)
+        assert "to set it, run: kvbus keyspace set events --history-ms 60000" in output
+        assert "events: 3 keys restored" in output
+        assert contents(cluster, "events") == events

@@ -9,7 +9,7 @@ from time import sleep
 import pytest
 
 from kvbus import Conflict
-from kvbus.cli.output import EXIT_NOT_FOUND, EXIT_REFUSED
+from kvbus.cli.output import EXIT_NOT_FOUND
 from kvbus.transfer.export import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.single_node import client, kvbus, node
@@ -97,30 +97,38 @@ def test_restart_revisions_leaves_the_keyspace_settings_alone(kvbus, client, tmp
     assert "rev_base" not in client.hello()["keyspaces"]["restarted"]
 
 
-def test_load_stores_nothing_in_an_empty_keyspace_whose_revisions_it_cannot_raise(tmp_path):
+def test_load_stops_before_an_empty_keyspace_whose_revisions_it_cannot_raise(tmp_path):
     keys, file = tmp_path / "c" / "keys", tmp_path / "dump.jsonl"
-    for arguments in ([], ["shop", "--role", "write"]):
+    for arguments in ([], ["shop", "--role", "write"], ["other", "--role", "write", "--ks", "default"]):
         assert run_kvbus("keygen", *arguments, "--keys", str(keys)).returncode == 0
-    with local_cluster(tmp_path / "c", mode="cp", secure=True) as cluster:
+    with local_cluster(tmp_path / "c", secure=True) as cluster:
         address = cluster.node("n1").client
 
         def run(*arguments, key="admin", status=0):
             done = run_kvbus("--key", str(keys / f"{key}.key"), *map(str, arguments), "--connect", address)
             assert done.returncode == status, done.stderr
-            return done.stderr
+            return done.stdout + done.stderr
 
-        run("put", "account", "100")
-        run("dump", "--output", file)
-        for name in ("raised", "restarted"):
+        for name in ("source", "raised", "restarted"):
             run("keyspace", "add", name, "--mode", "cp")
-        message = run("load", file, "--ks", "raised", key="shop", status=1)
-        assert ("admin role" in message, "--restart-revisions" in message) == (True, True)
+        old = json.loads(run("put", "account", "100", "--ks", "source", "-o", "json"))["rev"]
+        run("dump", "--ks", "source", "--output", file)
+        assert "admin credentials" in run("load", file, "--ks", "raised", key="shop", status=1)
+        assert "not the keyspace 'raised'" in run("load", file, "--ks", "raised", key="other", status=1)
         run("load", file, "--ks", "restarted", "--restart-revisions", key="shop")
+
+        # The records before the refused keyspace fill more than one chunk, so some of them are already stored.
+        earlier = "".join(f'{{"key": "k{number}", "value": "v", "keyspace": "default"}}\n' for number in range(5000))
+        (joined := tmp_path / "joined.jsonl").write_text(earlier + file.read_text().replace('"source"', '"raised"'))
+        summary = json.loads(run("load", joined, "-o", "json", key="shop", status=1))
+        assert f"all records before line {summary['loaded'] + 1} are stored" in summary["problems"][-1]
+
         cluster.stop("n3")
-        assert "no reply from n3" in run("load", file, "--ks", "raised", status=EXIT_REFUSED)
+        assert "no reply from n3" in run("load", file, "--ks", "raised", status=1)
         run("get", "account", "--ks", "raised", status=EXIT_NOT_FOUND)
         cluster.restore()
-        assert "fencing token" not in run("load", file, "--ks", "raised")
+        run("load", file, "--ks", "raised")
+        assert json.loads(run("get", "account", "--ks", "raised", "-o", "json"))["rev"] > old + 1000
 
 
 @pytest.mark.parametrize("field", ['"dumped_at_ms": 1.5', '"dump_info": 3', '"dump_info": {"keyspaces": {"a": []}}'])

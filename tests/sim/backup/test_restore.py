@@ -10,7 +10,6 @@ from kvbus.client.naming import RESULT_PREFIX
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.typed.values import TypedValue
 from kvbus.errors import ConfigError, NoQuorum, TooLarge, TooManySiblings, Unauthorized
-from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.siblings import merge
@@ -204,23 +203,3 @@ def test_exact_restore_changes_nothing_unless_it_knows_and_may_delete_the_extra_
     with pytest.raises((ConfigError, NoQuorum), match=r"is degraded|too few replicas|declined"):
         saved.restore(confirm_deletions=confirm)
     assert [client.get(key).value for key in (b"a", b"b", MARKER_KEY)] == [b"new", b"new", None]
-
-
-@pytest.mark.parametrize(
-    ("settings", "option"), [({"quota_bytes": 1 << 30}, "--quota"), ({"history_ms": 60_000}, "--history")]
-)
-def test_restore_fails_and_names_the_command_if_it_cannot_set_a_quota_or_a_history(settings, option, monkeypatch):
-    world = cluster("cp", partitions=1, **settings)
-    saved, send = SavedKeyspace(world), SimulatedDriver._send_admin_request
-
-    def refuse_the_setting(driver, request, callback):
-        if settings.keys() & request.fields.keys():
-            callback(NoQuorum("the voters are unreachable"))
-        else:
-            send(driver, request, callback)
-
-    monkeypatch.setattr(SimulatedDriver, "_send_admin_request", refuse_the_setting)
-    with pytest.raises(NoQuorum, match="all keys were restored, but settings may be missing"):
-        saved.restore("copy")
-    assert f"(the voters are unreachable); to set it, run: kvbus keyspace set copy {option}" in saved.warnings[-1]
-    assert {entry.key for entry in world.client().scan(keyspace="copy")} == VALUES.keys()
