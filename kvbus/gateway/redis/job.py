@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from kvbus.gateway.redis.commands.table import Command
 from kvbus.gateway.redis.replies import Reply
+from kvbus.gateway.redis.requests.absences import Absence
 from kvbus.gateway.redis.scripts.script import Script
 
 GET, SET, INCREMENT, OTHER = range(4)
@@ -28,10 +29,11 @@ class Call:
 
 
 class Transaction(NamedTuple):
-    """The commands between ``MULTI`` and ``EXEC``, and the revision of each watched key."""
+    """The commands between ``MULTI`` and ``EXEC``, the revision of each watched key, and the missing ones."""
 
     calls: Sequence[Call]
     watched: Mapping[bytes, int]
+    absences: list[Absence]
 
 
 @dataclass(slots=True, eq=False)

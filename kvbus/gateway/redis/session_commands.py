@@ -195,6 +195,8 @@ async def _watch(session: Session, arguments: list[bytes]) -> Reply:
     for key, stored in (await store.read_with_current_settings(keys, store.deadline())).items():
         if session.watched[key] == _NOT_READ:
             session.watched[key] = stored.rev
+            if not stored.rev:
+                session.absences.append(store.absences.begin(key))
     return OK
 
 

@@ -1,0 +1,100 @@
+"""``WATCH`` on a missing key, which has the same revision again after it has been created and deleted."""
+
+import pytest
+
+from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.redis_replies import OK
+
+TRANSACTION = ("MULTI", "SET result 1", "EXEC")
+UNDECLARED_GET = ("EVAL", "return redis.call('get', 'k')", 0)
+
+
+@pytest.fixture
+def cluster():
+    return simulated_cluster()
+
+
+@pytest.fixture
+def python(cluster):
+    return cluster.client(keyspace="typed")
+
+
+@pytest.fixture
+def gateway(cluster):
+    with simulated_gateway(cluster) as running:
+        yield running
+
+
+@pytest.fixture
+def watcher(gateway):
+    redis = gateway.connect("typed")
+    assert redis("WATCH k") == OK
+    return redis
+
+
+def is_aborted(watcher):
+    reply, result = watcher.pipeline(*TRANSACTION, "GET result")[-2:]
+    assert (reply, result) in [(None, None), ([OK], b"1")]
+    return reply is None
+
+
+@pytest.mark.parametrize("is_own_connection", [True, False])
+@pytest.mark.parametrize(
+    "reads",
+    [["GET k"], ["GET j", "GET k"], ["MGET j k"], ["EXISTS k"], ["INCR k"], ["KEYS *"], ["SCAN 0"], [UNDECLARED_GET]],
+    ids=str,
+)
+def test_exec_fails_if_a_reply_has_shown_the_key(gateway, watcher, python, reads, is_own_connection):
+    python.put("k", "1")
+    (watcher if is_own_connection else gateway.connect("typed")).pipeline(*reads)
+    python.delete("k")
+    assert is_aborted(watcher)
+
+
+def test_exec_fails_if_an_error_has_shown_the_key(watcher, python):
+    python.add("k", "member")
+    assert watcher("GET k").startswith("WRONGTYPE")
+    python.delete("k")
+    assert is_aborted(watcher)
+
+
+@pytest.mark.parametrize("commands", [["GET k", "DEL k"], [("EVAL", "return redis.call('getdel', 'k')", 0)]], ids=str)
+def test_exec_fails_if_the_key_existed_only_within_a_shared_commit(gateway, watcher, commands):
+    assert gateway.connect("typed").pipeline("SETNX k 1", *commands)[:2] == [1, b"1"]
+    assert is_aborted(watcher)
+
+
+def test_exec_fails_if_a_commit_has_read_the_key(gateway, watcher, python):
+    def conflict():
+        python.put("busy", "x")
+        gateway.client.after["get_many"] = lambda: python.put("k", "1")
+
+    gateway.client.before["txn"] = conflict
+    assert gateway.connect("typed").pipeline("APPEND busy x", "GET k") == [2, b"1"]
+    python.delete("k")
+    assert is_aborted(watcher)
+
+
+def test_second_watch_does_not_hide_a_key_that_has_existed(watcher, python):
+    python.put("k", "1")
+    assert watcher("GET k") == b"1"
+    python.delete("k")
+    assert watcher("WATCH k") == OK
+    assert is_aborted(watcher)
+
+
+def test_exec_succeeds_if_the_key_has_stayed_missing(watcher):
+    watcher.pipeline("GET k", "DEL k", "EXPIRE k 5", "SET k 1 XX", "SET j 1", "GET j", "KEYS *", UNDECLARED_GET)
+    assert not is_aborted(watcher)
+
+
+def test_later_watch_ignores_the_time_when_the_key_existed(gateway, watcher):
+    later = gateway.connect("typed")
+    assert later.pipeline("SET k 1", "GETDEL k", "WATCH k") == [OK, b"1", OK]
+    assert not is_aborted(later)
+    assert watcher.pipeline(*TRANSACTION)[-1] is None
+
+
+def test_transaction_that_runs_again_is_not_aborted_by_its_own_write(gateway, watcher, python):
+    gateway.client.before["txn"] = lambda: python.put("busy", "x")
+    assert watcher.pipeline("MULTI", "SET k 1", "APPEND busy x", "EXEC", "GET k")[-2:] == [[OK, 2], b"1"]
