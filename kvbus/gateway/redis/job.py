@@ -29,11 +29,11 @@ class Call:
 
 
 class Transaction(NamedTuple):
-    """The commands between ``MULTI`` and ``EXEC``, the revision of each watched key, and the missing ones."""
+    """The commands between ``MULTI`` and ``EXEC``, the revision of each watched key, and those keys' absences."""
 
     calls: Sequence[Call]
     watched: Mapping[bytes, int]
-    absences: list[Absence]
+    absences: Sequence[Absence]
 
 
 @dataclass(slots=True, eq=False)

@@ -192,11 +192,13 @@ async def _watch(session: Session, arguments: list[bytes]) -> Reply:
     # From here on, the client can make up for a failure by watching the keys again.
     session.rejection, session.watched = earlier, dict.fromkeys(keys, _NOT_READ) | session.watched
     (await store.describe_as_cp()).require_cp("WATCH")
+    # Another connection can see a key before the reply to this read arrives.
+    absences = {key: store.absences.begin(key) for key in keys}
     for key, stored in (await store.read_with_current_settings(keys, store.deadline())).items():
         if session.watched[key] == _NOT_READ:
             session.watched[key] = stored.rev
             if not stored.rev:
-                session.absences.append(store.absences.begin(key))
+                session.absences.append(absences[key])
     return OK
 
 

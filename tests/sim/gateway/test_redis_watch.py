@@ -1,8 +1,10 @@
 """``WATCH`` on a missing key, which has the same revision again after it has been created and deleted."""
 
+import asyncio
+
 import pytest
 
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
 from tests.sim.redis_replies import OK
 
 TRANSACTION = ("MULTI", "SET result 1", "EXEC")
@@ -64,6 +66,53 @@ def test_exec_fails_if_the_key_existed_only_within_a_shared_commit(gateway, watc
     assert is_aborted(watcher)
 
 
+@pytest.mark.parametrize(
+    "writes",
+    [["SET k 1 PX 100"], ["SET k 1 NX PX 100"], ["MULTI", "INCR k", "PEXPIRE k 100", "EXEC"]],
+    ids=str,
+)
+def test_exec_fails_if_the_gateway_has_written_the_key_and_it_has_expired(cluster, gateway, watcher, writes):
+    gateway.connect("typed").pipeline(*writes)
+    cluster.sleep(1)
+    assert is_aborted(watcher)
+
+
+def test_exec_fails_if_a_batch_over_many_tags_has_written_the_key(cluster, gateway):
+    watcher = gateway.connect("tags")
+    assert watcher("WATCH {t}k") == OK
+    gateway.connect("tags").pipeline("SET {t}k 1", *(f"SET other{number} 1" for number in range(20)))
+    assert "put_many" in gateway.client.calls
+    cluster.client(keyspace="tags").delete("{t}k")
+    assert watcher.pipeline("MULTI", "SET {t}result 1", "EXEC")[-1] is None
+
+
+def test_exec_fails_if_only_a_conflict_has_shown_the_key(gateway, watcher, python):
+    gateway.client.before["txn"] = lambda: python.put("k", "1")
+    assert gateway.connect("typed").pipeline("MULTI", "GET j", "GET k", "EXEC")[-1] == [None, b"1"]
+    python.delete("k")
+    assert is_aborted(watcher)
+
+
+def test_exec_fails_if_the_key_was_seen_before_the_reply_to_watch(gateway, python):
+    watcher, read, is_released = gateway.connect("typed"), gateway.client.get_many, asyncio.Event()
+
+    async def read_with_a_late_reply(*arguments, **options):
+        del gateway.client.get_many
+        replies = await read(*arguments, **options)
+        python.put("k", "1")
+        await is_released.wait()
+        return replies
+
+    gateway.client.get_many = read_with_a_late_reply
+    watcher.send(packed("WATCH k"))
+    watcher.wait(lambda: python.get("k"))
+    assert gateway.connect("typed")("GET k") == b"1"
+    is_released.set()
+    assert watcher.replies(1) == [OK]
+    python.delete("k")
+    assert is_aborted(watcher)
+
+
 def test_exec_fails_if_a_commit_has_read_the_key(gateway, watcher, python):
     def conflict():
         python.put("busy", "x")
@@ -85,6 +134,13 @@ def test_second_watch_does_not_hide_a_key_that_has_existed(watcher, python):
 
 def test_exec_succeeds_if_the_key_has_stayed_missing(watcher):
     watcher.pipeline("GET k", "DEL k", "EXPIRE k 5", "SET k 1 XX", "SET j 1", "GET j", "KEYS *", UNDECLARED_GET)
+    assert not is_aborted(watcher)
+
+
+def test_exec_succeeds_if_only_a_discarded_run_has_created_the_key(gateway, watcher, python):
+    python.put("flag", "1")
+    script = ("EVAL", "if redis.call('get', 'flag') then redis.call('set', KEYS[1], 1) end", 1, "j")
+    assert gateway.connect("typed").pipeline(script, "MSETNX j 1 k 1", "GET k") == [None, 0, None]
     assert not is_aborted(watcher)
 
 

@@ -1,9 +1,9 @@
 """Notices that a missing key has existed since ``WATCH``.
 
-A missing key has the revision 0, which it gets again when it has been created and deleted. A client could therefore
-read a value after ``WATCH``, and commit a transaction that depends on that value after its deletion. The store reports
-each key whose existence can show in a reply, on any of its connections, and ``EXEC`` then fails. A value that no reply
-has shown cannot have influenced the transaction.
+A missing key has the revision 0, which it gets again when it has been created and deleted. A client could thus read a
+value after ``WATCH``, and commit a transaction that depends on that value after its deletion. The store therefore
+reports each key that it has found or written, for any of its connections, and ``EXEC`` then fails. It cannot notice a
+key that only other clients of the cluster have used.
 """
 
 from collections.abc import Iterable
