@@ -29,7 +29,7 @@ class Call:
 
 
 class Transaction(NamedTuple):
-    """The commands between ``MULTI`` and ``EXEC``, the revision of each watched key, and those keys' absences."""
+    """The commands between ``MULTI`` and ``EXEC``, the revision of each watched key, and each missing one's absence."""
 
     calls: Sequence[Call]
     watched: Mapping[bytes, int]

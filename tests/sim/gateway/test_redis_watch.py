@@ -137,6 +137,12 @@ def test_exec_succeeds_if_the_key_has_stayed_missing(watcher):
     assert not is_aborted(watcher)
 
 
+@pytest.mark.parametrize("command", ["SINTERSTORE", "SUNIONSTORE", "SDIFFSTORE"])
+def test_exec_succeeds_after_an_empty_result_was_stored_in_the_missing_key(watcher, command):
+    assert watcher(f"{command} k a b") == 0
+    assert not is_aborted(watcher)
+
+
 def test_exec_succeeds_if_only_a_discarded_run_has_created_the_key(gateway, watcher, python):
     python.put("flag", "1")
     script = ("EVAL", "if redis.call('get', 'flag') then redis.call('set', KEYS[1], 1) end", 1, "j")

@@ -91,7 +91,8 @@ def combine_in_steps(view: View, arguments: list[bytes]) -> Iterator[Reply]:
     result = frozenset(_count_unpacked(view, members) if is_packed and command != b"SUNION" else members)
     if is_stored:
         view.keyspace.check_collection_size(sum(map(len, result)) + ITEM_OVERHEAD_BYTES * len(result))
-        view.replace(arguments[1], result or None, None)
+        if result or view.value(arguments[1]) is not None:
+            view.replace(arguments[1], result or None, None)
     yield len(result) if is_stored else result
 
 
