@@ -88,9 +88,9 @@ def test_interrupted_campaign_prints_partial_results(number: signal.Signals, tmp
     journal = tmp_path / "journal"
     command = [*TORTURE, "--resume", str(journal)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as campaign:
-        wait_for(lambda: journal.exists() and len(journal.read_text(encoding="utf-8").splitlines()) > 2, seconds=60)
-        campaign.send_signal(number)
         try:
+            wait_for(lambda: journal.exists() and len(journal.read_text(encoding="utf-8").splitlines()) > 2, seconds=60)
+            campaign.send_signal(number)
             shown, said = campaign.communicate(timeout=60)
         finally:
             campaign.kill()
@@ -103,9 +103,11 @@ def test_interrupted_campaign_prints_partial_results(number: signal.Signals, tmp
 
 def test_a_campaigns_workers_do_not_outlive_it() -> None:
     with subprocess.Popen(TORTURE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as campaign:
-        wait_for(lambda: len(children(campaign.pid)) >= 3)
-        workers = children(campaign.pid)
-        campaign.kill()
+        try:
+            wait_for(lambda: len(children(campaign.pid)) >= 3)
+            workers = children(campaign.pid)
+        finally:
+            campaign.kill()
     wait_for(lambda: not any(map(is_alive, workers)))
 
 
