@@ -143,6 +143,17 @@ def test_exec_succeeds_after_an_empty_result_was_stored_in_the_missing_key(watch
     assert not is_aborted(watcher)
 
 
+@pytest.mark.parametrize("exists", [True, False])
+def test_empty_result_deletes_a_key_that_is_written_meanwhile(gateway, python, exists):
+    if exists:
+        python.put("k", "old")
+    gateway.client.before["txn"] = lambda: python.put("k", "new")
+    assert gateway.connect("typed")("SINTERSTORE k a b") == 0
+    assert python.get("k").value is None
+    is_blind_write = gateway.client.calls.count("txn") == 1
+    assert is_blind_write == exists
+
+
 def test_exec_succeeds_if_only_a_discarded_run_has_created_the_key(gateway, watcher, python):
     python.put("flag", "1")
     script = ("EVAL", "if redis.call('get', 'flag') then redis.call('set', KEYS[1], 1) end", 1, "j")

@@ -91,8 +91,11 @@ def combine_in_steps(view: View, arguments: list[bytes]) -> Iterator[Reply]:
     result = frozenset(_count_unpacked(view, members) if is_packed and command != b"SUNION" else members)
     if is_stored:
         view.keyspace.check_collection_size(sum(map(len, result)) + ITEM_OVERHEAD_BYTES * len(result))
-        if result or view.value(arguments[1]) is not None:
+        if result or view.entries[arguments[1]].value is not None:
             view.replace(arguments[1], result or None, None)
+        else:
+            # A write would abort the key's watchers. The read makes the commit check that the key is still missing.
+            view.value(arguments[1])
     yield len(result) if is_stored else result
 
 
