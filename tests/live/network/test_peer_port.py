@@ -28,8 +28,9 @@ def test_peer_bytes_per_tick_are_bounded_and_later_ticks_read_the_rest() -> None
                 sent += 1
             sleep(0.2 if sent == 40 and not sizes else 0.002)
             receiver.receive(tick := Tick(monotonic(), 0))
-            if tick.frames:
-                sizes.append(len(tick.frames))
+            # On a busy machine, the receiver also gets its own reports of congestion.
+            if count := sum(frame.startswith(b"\x10") for _, frame in tick.frames):
+                sizes.append(count)
                 assert receiver.has_pending_input or sum(sizes) == 40
     assert sum(sizes) == 40
     assert max(sizes) == 3
