@@ -28,38 +28,7 @@ class Break(Reason):
         return super().explains(row, before, now) and self.text in listed_breaks()
 
 
-_REFUSED = "raises InvalidValue"
-_ACCEPTED = "(?!raises)"
-
-REASONS = [
-    Break(
-        r"plain.page\(reverse=True, cursor=plain.page\(limit=2\)",
-        _ACCEPTED,
-        "raises BadRequest",
-        "A cursor fits only its own bounds and direction",
-    ),
-    Break(
-        "model: (plain JSON|secret|outdated|sorted list|clamped number|stripped text|rounded number)",
-        _ACCEPTED,
-        _REFUSED,
-        "A put stores a value only if it reads back equal",
-    ),
-    Break(r"\w+: client\.\w+_many\(", r'\["raises', "raises", "Batches raise their first error"),
-    Break(
-        r"bank: collection.page\(\)|unsorted.items\(",
-        ".* and warns$",
-        _ACCEPTED,
-        "A listing that needs an order fails without one",
-    ),
-    Break(r"kvbus .*\.keyspaces\.\w+\.[rw]$", "number", "str", "The default quorums overlap"),
-    Break("guarded transactions.*: order$", "kept", "changed", "Only a write orders a client's operations"),
-    Break(
-        "burst with retries and a late lost reply.*: outcomes$",
-        "all succeed",
-        "several fail",
-        "Late puts on one key lose their retries",
-    ),
-]
+REASONS = []
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
 

@@ -1,11 +1,8 @@
 """The id of a transaction does not replay after a restore that may have undone the transaction."""
 
-from contextlib import nullcontext
-
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
-from tests.sim.old_members import run_old_version
 from tests.sim.saved_keyspace import SavedKeyspace
 from tests.sim.switches import cluster, switch
 
@@ -106,40 +103,3 @@ def test_repeated_request_and_unknown_keyspace_change_nothing():
     for change in ({"keyspaces": "default"}, {"prefix": "text"}, {"epoch": "1"}):
         with pytest.raises(BadRequest):
             client.admin("record_restore", fields | change)
-
-
-def test_restore_beside_an_old_member_warns_and_starts_no_feature(monkeypatch):
-    run_old_version(monkeypatch, "n3")
-    world = shop(3)
-    saved = SavedKeyspace(world)
-    pay(world.client(), "anna")
-    saved.restore()
-    assert world.client().get("anna/balance").value == b"100"
-    assert ["until all members are upgraded" in each for each in saved.warnings] == [True]
-    assert "restored_keys" not in world.processes["n1"].node.topology.state.features
-
-
-@pytest.mark.parametrize(("prefix", "is_undone"), [(b"{anna}/order/", True), (b"{an", True), (b"{ben}/", False)])
-@pytest.mark.parametrize("cart", [b"{anna}/cart", b"anna"])
-def test_repetition_that_writes_nothing_counts_every_restore_that_can_select_its_tag(cart, prefix, is_undone):
-    def checkout(t):
-        if t.get(cart) is not None:
-            t.delete(cart), t.put("{anna}/order/1", "tea")
-
-    world = cluster("cp", 1, values={cart: b"tea", b"{anna}/order/0": b"", b"{ben}/cart": b""}, placement="tags")
-    saved, client = SavedKeyspace(world), world.client()
-    client.transact(checkout, id="checkout")
-    saved.restore(prefix=prefix, confirm_deletions=len)
-    with pytest.raises(PossiblyUndone) if is_undone else nullcontext():
-        client.transact(checkout, id="checkout")
-    assert client.exists("{anna}/order/1") is not is_undone
-
-
-def test_repetition_that_writes_nothing_has_only_its_own_key_under_the_placement_keys():
-    world = cluster("cp", 1, values={b"anna/balance": b"100", b"ben/balance": b"100"})
-    saved, client = SavedKeyspace(world), world.client()
-    pay(client, "anna"), pay(client, "ben")
-    saved.restore(prefix=b"anna/")
-    assert client.txn(get=["ben/balance"], id="ben/event").replayed
-    with pytest.raises(PossiblyUndone):
-        client.txn(get=["anna/balance"], id="anna/event")

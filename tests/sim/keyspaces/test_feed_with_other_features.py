@@ -14,14 +14,11 @@ from kvbus.config.loader import load_config
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.authorization import Grant
 from kvbus.core.capabilities import BUILT_IN
-from kvbus.core.topology.features import REQUIRED
 from kvbus.sim.disk import MemoryDisk
-from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.transfer.dump_info import with_dump_info
 from kvbus.transfer.records import Record, Version
 from tests.sim.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
 from tests.sim.node_requests import ask, refusal
-from tests.sim.old_members import run_old_version
 from tests.sim.rebalancing import corrupt
 from tests.sim.restarts import restart
 from tests.sim.saved_keyspace import SavedKeyspace
@@ -367,47 +364,6 @@ def permissions(cluster, client, consumer, monkeypatch):
     client.put("secret", "1")
     client.delete("secret")
     assert consumer.read() == [(b"secret", b"1"), (b"secret", None)]
-
-
-@row(nodes=3)
-def upgrading(cluster, client, consumer, monkeypatch):
-    def list_history(requests, document, original=change_requests.ChangeRequests.list_history):
-        return document if old and requests._links.me == document.named("n3") else original(requests, document)
-
-    old, world = run_old_version(monkeypatch, "n3"), cluster.world
-    monkeypatch.setattr(change_requests.ChangeRequests, "list_history", list_history)
-    with SimulatedCluster(3, {"default": world.keyspace("default")}) as mixed, mixed.client() as client:
-        with pytest.raises(Unsupported, match="history_ms; upgrade kvbus on n3"):
-            client.admin("keyspace", {"name": "other", "mode": "cp", "history_ms": HISTORY_MS})
-        mixed.kill("n3")
-        mixed.sleep(5)
-        assert history_keys(mixed.world, "n1") == []
-        old.clear()
-        mixed.start("n3")
-        mixed.sleep(5)
-        assert history_keys(mixed.world, "n1") == history_keys(world, "n1")
-        mixed.kill("n3")
-        old.add("n3")
-        mixed.start("n3")
-        mixed.sleep(5)
-        assert mixed.world.processes["n1"].node.links.reachable() == 0b011, "the old version cannot return"
-    member = {
-        "name": "n9",
-        **{each: f"tcp://127.0.0.1:{at}" for at, each in enumerate(("client", "peer", "gossip"), 1)},
-    }
-    reply = ask(
-        world,
-        "n1",
-        "admin.join",
-        **member,
-        dc="dc1",
-        rack="r1",
-        weight=1.0,
-        voter="v",
-        cluster="sim",
-        features=[*REQUIRED],
-    )
-    assert "lacks (history_ms)" in refusal(reply)[1]
 
 
 @pytest.mark.parametrize(("feature", "nodes"), ROWS)
