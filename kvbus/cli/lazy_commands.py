@@ -14,7 +14,7 @@ from kvbus.cli.plain_values import convert_plain_values
 _SUGGESTIONS = {
     **dict.fromkeys(("set", "write"), "put"),
     **dict.fromkeys(("read", "cat", "exists", "ttl", "pttl"), "get"),
-    **dict.fromkeys(("expire", "pexpire", "renew"), "touch"),
+    **dict.fromkeys(("expire", "pexpire", "persist", "renew"), "touch"),
     **dict.fromkeys(("del", "rm", "unlink"), "delete"),
     **dict.fromkeys(("keys", "ls", "list", "dbsize"), "scan"),
     **dict.fromkeys(("mset", "import"), "load"),

@@ -30,7 +30,7 @@ Steps = failover.Steps[Request, Outcome]
 Fields = dict[str, Any]
 
 _REFUSALS = (BadRequest, TooLarge, UnknownOp, Unsupported)
-_TXN_OPTIONS = frozenset({"ttl_ms", "keep_ttl", "rev"})
+_TXN_OPTIONS = frozenset({"ttl_ms", "keep_ttl", "persist", "rev"})
 """The options of a single write that a transaction can express."""
 _MAX_ROUNDS = 4
 """A write that must read first is sent without retries after other writers have intervened this often."""
@@ -158,7 +158,7 @@ class RepeatedCall:
         if not rev or current.rev != rev:
             return {"touched": False}
         value = requests.wire_value(current.values[0] if current.values else current.typed_value)
-        put = (self._key, value, self._fields["ttl_ms"])
+        put = (self._key, value, self._fields.get("ttl_ms"))
         rewrite = yield from self._commit({"expect": ((self._key, rev),), "put": (put,)})
         return {"touched": isinstance(rewrite, TxnReply)} if isinstance(rewrite, TxnReply | TxnConflict) else outcome
 

@@ -31,9 +31,8 @@ def test_clients_and_pipeline_have_the_same_signatures() -> None:
     others = [each.replace(annotation="AsyncLock | None") if each.name == "fence" else each for each in others]
     blocking["transact"] = [owner, awaiting, *others]
     assert asynchronous == blocking
-    # A pipeline sends single requests, and touch may need several when it falls back to rewriting the value.
     # The calls for sets and maps send the operations update and get.
-    names = KEY_KINDS - {"touch", "update"} | {"add", "remove", "members", "set_fields", "fields"}
+    names = KEY_KINDS - {"update"} | {"add", "remove", "members", "set_fields", "fields"}
     assert pipelined == {name: blocking[name] for name in names}
 
 

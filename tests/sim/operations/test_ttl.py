@@ -54,7 +54,7 @@ def test_touch_extends_the_ttl_of_an_existing_key(cluster: SimulatedCluster, key
     cluster.sleep(5)
     assert client.get(b"t").value == b"1"
     with pytest.raises(TypeError, match="ttl_ms must be an int"):
-        client.touch(b"t", cast("int", None))
+        client.touch(b"t", cast("int", "1000"))
     cluster.sleep(6)
     assert not client.touch(b"t", 10_000)
 

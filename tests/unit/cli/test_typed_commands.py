@@ -272,6 +272,16 @@ def test_a_touch_that_may_have_missed_the_key_is_degraded(minority):
     assert "degraded: " in kvbus("delete", "absent", "--prefix", code=1)
 
 
+def test_touch_removes_a_ttl_only_with_persist(world):
+    client = world.client(keyspace="cp")
+    client.put("lasting", "v", ttl_ms=60_000)
+    for arguments in ((), (9000, "--persist")):
+        assert "--persist" in kvbus("touch", "lasting", *arguments, "--ks", "cp", code=2)
+    assert client.get("lasting", with_ttl=True).ttl_ms > 9000
+    assert "lasting never expires" in kvbus("touch", "lasting", "--persist", "--ks", "cp")
+    assert client.get("lasting", with_ttl=True).ttl_ms is None
+
+
 @pytest.mark.parametrize("command", ["incr h/k", "touch h/k 9000", "delete h/k --prefix"])
 def test_a_write_that_meets_the_quorum_is_not_degraded(world, command):
     kvbus("put", "h/k", "1", "--ks", "ap")

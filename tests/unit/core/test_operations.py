@@ -50,6 +50,9 @@ def test_protocol_specification_names_every_operation_and_option() -> None:
 # The parser puts these fields into the columns or the call, or they are reserved.
 NOT_IN_OPTIONS = {"ctx", "ctxs", "rev", "any_type", "session", "seq", "retire"}
 
+# A touch without ttl_ms stands for this option, so it need not be read or forwarded.
+IMPLIED = {"persist"}
+
 
 def served(*modes):
     """Return each kind of operation with the fields that one of the modes supports for it."""
@@ -82,15 +85,15 @@ def test_modes_serve_the_operations_and_options_of_the_table():
 def test_mode_reads_every_option_that_it_lists(mode):
     code = "".join(source.text for source in sources(f"modes/kvbus_modes/{mode}", "kvbus/core"))
     listed = {name for _, names in served(mode) for name in names if name in OPTIONS}
-    assert listed - set(re.findall(r"options\.(\w+)", code)) == set()
+    assert listed - IMPLIED - set(re.findall(r"options\.(\w+)", code)) == set()
 
 
 def test_forwarded_ap_write_can_carry_all_its_options():
     listed = {name for kind, names in served("ap") if kind in WRITES for name in names if name in OPTIONS}
-    assert set() < listed <= set(options_for("mput"))
+    assert set() < listed - IMPLIED <= set(options_for("mput"))
 
 
 def test_python_client_offers_the_options_of_the_table():
     offered = {name for each in vars(client_options).values() if is_typeddict(each) for name in each.__annotations__}
-    sent_by_the_client_itself = {"expires_at_ms", "with_leader"}
+    sent_by_the_client_itself = {"expires_at_ms", "persist", "with_leader"}
     assert offered - NOT_IN_OPTIONS - {"keyspace"} == set(OPTIONS) - sent_by_the_client_itself

@@ -53,8 +53,9 @@ def touch_records(
     Return the remaining touches, and a mapping from their keys to the records with the new expiry.
     """
     columns, newest = batch.columns, batch.keyspace.conflicts == "newest"
-    assert columns.options.ttl_ms is not None, "the request parser requires the TTL of a touch"
-    expiry_ms = wall_ms + columns.options.ttl_ms
+    ttl_ms = columns.options.ttl_ms
+    assert columns.options.persist == (ttl_ms is None), "the request parser requires exactly one of them"
+    expiry_ms = None if ttl_ms is None else wall_ms + ttl_ms
     values, contexts = read_column(records, wall_ms, newest)
     contexts = seal_all(batch.keys, contexts)
     touched: dict[bytes, bytes] = {}

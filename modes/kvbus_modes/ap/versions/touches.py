@@ -16,11 +16,12 @@ from kvbus_modes.ap.versions.record import (
 )
 
 
-def touch(record: bytes, expiry_ms: int, wall_ms: int, newest: bool = False) -> bytes:
+def touch(record: bytes, expiry_ms: int | None, wall_ms: int, newest: bool = False) -> bytes:
     """Return ``record`` with a new expiry for each sibling whose value a read at ``wall_ms`` returns.
 
     If two copies of a sibling are merged, the higher timestamp wins, and a tie goes to the later expiry. A touch that
-    shortens the expiry therefore adds 1 to the timestamp. Otherwise the old copy would win.
+    shortens the expiry therefore adds 1 to the timestamp. Otherwise the old copy would win. None removes the
+    expiry, which counts as the longest extension.
     """
     sibling_spans = spans(record)
     visible = [latest(record, sibling_spans)] if newest and sibling_spans else sibling_spans
@@ -31,7 +32,7 @@ def touch(record: bytes, expiry_ms: int, wall_ms: int, newest: bool = False) -> 
             siblings[span.dot] = encode_one(
                 record[span.begin : span.begin + ENTRY_BYTES],
                 record[span.context_begin : span.value_begin],
-                timestamp + (expiry_ms < old_expiry_ms),
+                timestamp + (expiry_ms is not None and expiry_ms < old_expiry_ms),
                 expiry_ms,
                 record[span.value_begin : span.end],
             )[HEAD_BYTES:]

@@ -21,8 +21,8 @@ from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, Share, St
 class WriteContext(NamedTuple):
     """The properties that the writes of one batch share.
 
-    ``expiry_ms`` is None if they set no TTL. ``clock_uncertainty_ms`` is how far the node's time, ``wall_ms``, may be
-    ahead of the true time. It is 0 while the time is confirmed.
+    ``expiry_ms`` is None if they set no TTL. A touch then removes the TTL. ``clock_uncertainty_ms`` is how far the
+    node's time, ``wall_ms``, may be ahead of the true time. It is 0 while the time is confirmed.
     """
 
     lease: EpochLease
@@ -117,7 +117,11 @@ def _apply(
         elif isinstance(each, TypedValue):
             state.clear()
             changed, by, existed = _names(each), None, False
-        if not existed or (context.expiry_ms is not None and not isinstance(each, Increment)):
+        if (
+            not existed
+            or isinstance(each, Touch)
+            or (context.expiry_ms is not None and not isinstance(each, Increment))
+        ):
             state.expiry_ms = inf if context.expiry_ms is None else context.expiry_ms
     if all(isinstance(result, ClientError) for result in results):
         return None, results
@@ -204,8 +208,8 @@ def repeat_removals(
         is_touched = state.exists and any(isinstance(each, Touch) for each in writes)
         if not (removal.entries or is_touched):
             return None, results
-        if context.expiry_ms is not None:
-            state.expiry_ms = context.expiry_ms
+        if is_touched or context.expiry_ms is not None:
+            state.expiry_ms = inf if context.expiry_ms is None else context.expiry_ms
     new = _outranking_entries(own, removal.rivals)
     for key in (*removal.entries, *[(name, own.dot) for name in new]):
         del state.entries[key]
