@@ -10,6 +10,7 @@ from typing import Protocol
 from kvbus.backup.bucket_settings import split_bucket_url
 from kvbus.errors import ConfigError
 from kvbus.system.folders import make_folder, sync_descriptor, sync_folder
+from kvbus.system.paths import exists, is_dir, is_file
 
 PARTIAL_SUFFIX = ".partial"
 """The suffix of a file that is being written, or that an interrupted backup has left behind."""
@@ -78,7 +79,7 @@ class DirectoryStore:
             Path(partial).unlink(missing_ok=True)
 
     def sync(self, folder: str) -> None:
-        if (self._root / folder).is_dir():
+        if is_dir(self._root / folder):
             sync_folder(self._root / folder)
 
     def read(self, folder: str, name: str, max_bytes: int) -> bytes | None:
@@ -87,7 +88,7 @@ class DirectoryStore:
             return file.read(size) if size <= max_bytes else None
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
-        if not (self._root / folder).is_dir():
+        if not is_dir(self._root / folder):
             return
         with os.scandir(self._root / folder) as entries:
             for entry in entries:
@@ -146,7 +147,7 @@ def open_store(location: str, environment: Mapping[str, str]) -> FileStore:
 
 
 def _check_directory(path: Path) -> None:
-    if path.is_file():
+    if is_file(path):
         raise ConfigError(f"{path} is a file; name a directory for backups, or use kvbus load to read a dump")
-    if (path / "node.json").exists() and (path / "STAMP").exists():
+    if exists(path / "node.json") and exists(path / "STAMP"):
         raise ConfigError(f"{path} is the data directory of a node; name a separate directory for backups")

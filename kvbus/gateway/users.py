@@ -16,6 +16,7 @@ from kvbus.core.capabilities import Capabilities, keyspace_capabilities
 from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
 from kvbus.gateway.clock import SYSTEM_CLOCK, Clock
 from kvbus.security.key_files import is_inline, read_secret
+from kvbus.system.paths import exists
 
 DEFAULT_USER = "default"
 _FIELDS = ("password", "key")
@@ -176,7 +177,7 @@ def _has_paused_keyspace(hello: Fields) -> bool:
 
 def _read_users(path: Path) -> dict[str, tuple[str, Path | str]]:
     """Return each password's user name and credentials file. An empty string means no credentials."""
-    if not path.exists():
+    if not exists(path):
         raise ConfigError(f'there is no users file {path}; create it with a table such as [shop] password = "…"')
     users: dict[str, tuple[str, Path | str]] = {}
     for name, entry in read_secret(path).items():

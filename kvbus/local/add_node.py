@@ -19,6 +19,7 @@ from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import check_ports
 from kvbus.local.process import module_environment
 from kvbus.system.folders import write_durably
+from kvbus.system.paths import is_dir
 from kvbus.system.shell_quoting import shell_word
 
 _LINGER_SECONDS = 2.0
@@ -110,7 +111,7 @@ def _plan_new_node(
     cluster_folder: ClusterFolder, nodes: list[LocalNode], name: str | None, used_names: Collection[str] = ()
 ) -> LocalNode:
     """Plan a new node with a higher number than all others, so that it reuses no former member's name or ports."""
-    taken = {each.name for each in cluster_folder.folder.iterdir()} if cluster_folder.folder.is_dir() else set[str]()
+    taken = {each.name for each in cluster_folder.folder.iterdir()} if is_dir(cluster_folder.folder) else set[str]()
     first_port = min(node.port() for node in nodes)
     number = 1 + max((node.port() - first_port) // PORTS_PER_NODE for node in nodes)
     while f"n{number + 1}" in taken or f"n{number + 1}" in used_names:

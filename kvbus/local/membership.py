@@ -11,6 +11,7 @@ from kvbus.core.topology.document import FIRST_EPOCH, Document
 from kvbus.local.folder import LocalNode
 from kvbus.node.topology_file import document_in
 from kvbus.system.folders import write_durably
+from kvbus.system.paths import exists
 
 
 def newest_document(nodes: Sequence[LocalNode]) -> Document | None:
@@ -33,7 +34,7 @@ def refresh_join_addresses(node: LocalNode, nodes: Sequence[LocalNode]) -> None:
     because the members that are listed there may have left the cluster.
     """
     document = newest_document(nodes)
-    if document is None or newest_document([node]) is not None or not Path(node.config).exists():
+    if document is None or newest_document([node]) is not None or not exists(Path(node.config)):
         return
     others = [each for each in nodes if each.name != node.name and document.named(each.name) is not None]
     settings = read_toml(Path(node.config))

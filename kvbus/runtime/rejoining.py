@@ -19,6 +19,7 @@ from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.runtime.joining import request_member
 from kvbus.runtime.transport.authentication import ClusterKeys
 from kvbus.runtime.transport.sockets import Log
+from kvbus.system.paths import is_dir
 from kvbus.wire.cbor import dumps
 
 _MARKER = "DISCARDING"
@@ -47,7 +48,7 @@ def discard_former_member(disk: OsDisk, config: NodeConfig, log: Log) -> None:
     for path in Path(disk.root).iterdir():
         if path.name in _PRESERVED:
             continue
-        if path.is_dir() and not path.is_symlink():
+        if is_dir(path) and not path.is_symlink():
             shutil.rmtree(path)
         else:
             path.unlink()

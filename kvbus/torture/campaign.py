@@ -16,6 +16,7 @@ from typing import cast
 
 from kvbus.errors import ConfigError
 from kvbus.system.child_process import exit_with_parent
+from kvbus.system.paths import exists
 from kvbus.torture.liveness.draw import draw_liveness_plan
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.overload_scenario import draw_overload_plan
@@ -147,7 +148,7 @@ class Journal:
         self._path = path
         self._header = {"kvbus_campaign": 1, **campaign.settings(), "code": code_digest()}
         self.done: dict[int, Row] = {}
-        text = path.read_bytes().decode(errors="replace") if path.exists() else ""
+        text = path.read_bytes().decode(errors="replace") if exists(path) else ""
         if not text:
             self._write(self._header)
             return

@@ -13,6 +13,7 @@ from kvbus.config.loader import load_config
 from kvbus.errors import ConfigError
 from kvbus.node.backup.adoption import adopt_directory
 from kvbus.runtime.disk.os_disk import OsDisk
+from kvbus.system.paths import is_dir
 
 
 def adopt(
@@ -36,7 +37,7 @@ def adopt(
         if not (word := token.strip()):
             raise ConfigError("--token is empty; choose a word for this restore, and use it on all nodes")
         settings = load_config(config, os.environ)
-        if not Path(settings.data_dir).is_dir():
+        if not is_dir(Path(settings.data_dir)):
             raise ConfigError(
                 f"[node] data_dir {settings.data_dir!r} is not a directory; restore the node's data there"
             )

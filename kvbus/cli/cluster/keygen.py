@@ -13,6 +13,7 @@ from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
 from kvbus.security import new_keys
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, FIRST_CLIENT
+from kvbus.system.paths import exists
 from kvbus.system.shell_quoting import shell_word
 
 _ROLE = "write"
@@ -78,7 +79,7 @@ def keygen(
 
 def _existing_keys() -> Path:
     """Return the default directory if it has credentials, and otherwise those of the local cluster in ``KVBUS_DIR``."""
-    if (_DEFAULT_FOLDER / CLIENTS_FILE).exists():
+    if exists(_DEFAULT_FOLDER / CLIENTS_FILE):
         return _DEFAULT_FOLDER
     local = FROM_ENVIRONMENT.local_folder()
     if local is not None and ClusterFolder(local).exists() and (key := ClusterFolder(local).client_key(os.environ)):

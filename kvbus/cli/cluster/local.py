@@ -33,6 +33,7 @@ from kvbus.local.launch import (
 from kvbus.local.membership import departed, newest_document
 from kvbus.local.ports import DEFAULT_BASE_PORT, check_ports, ephemeral_overlap, free_base_port
 from kvbus.local.process import module_environment
+from kvbus.system.paths import is_file
 from kvbus.system.shell_quoting import own_command, shell_word
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ def up(
             before = relocated_nodes(cluster_folder) if cluster_folder.exists() else []
             sites = None if dcs is None else _sites(cluster_folder, dcs, nodes)
             count = nodes if sites is None else len(sites.dcs)
-            saved_configs = {path: path.read_bytes() for node in before if (path := Path(node.config)).is_file()}
+            saved_configs = {path: path.read_bytes() for node in before if is_file(path := Path(node.config))}
             old_sections = configured_keyspaces(before[0]) if before and (mode or config) else dict[str, object]()
             if before and config:
                 _record_switches(before)

@@ -14,6 +14,7 @@ from kvbus.errors import ConfigError
 from kvbus.plugins import engine_tools
 from kvbus.ports.engine_tools import Damage, Inspection, Listing
 from kvbus.runtime.disk.os_disk import OsFolder
+from kvbus.system.paths import is_file
 
 DEFAULT_LIMIT = 50
 _INDENT = "  "
@@ -56,7 +57,7 @@ def inspect(
 
 
 def _inspected(path: Path, engine: str, limit: int, keys: bool) -> Inspection:
-    if not path.is_file():
+    if not is_file(path):
         raise ConfigError(f"{path} is not a file; name a log segment, table or manifest in a node's data_dir")
     with closing(OsFolder(path.parent).open(path.name)) as file:
         return engine_tools(engine).inspect(file, path.name, limit=limit, keys=keys)

@@ -20,6 +20,7 @@ from kvbus.node.verification import LostRecords, can_start, verify_directory
 from kvbus.plugins import engine_tools
 from kvbus.ports.engine_tools import FileReport
 from kvbus.runtime.disk.os_disk import OfflineFolder
+from kvbus.system.paths import is_dir
 
 _IDENTITY = "node.json"
 _REPAIRS = (
@@ -64,7 +65,7 @@ def verify(
 
 @contextmanager
 def _verification(data_dir: Path, engine: str) -> Generator[Iterator[FileReport]]:
-    if (data_dir / _ROCKS).is_dir():
+    if is_dir(data_dir / _ROCKS):
         raise ConfigError(f"{data_dir} contains a RocksDB database, which verifies itself at start-up and on each read")
     tools = engine_tools(engine)
     with closing(OfflineFolder(data_dir)) as folder:

@@ -9,6 +9,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from kvbus.system.paths import is_dir
+
 _RARE_DIVISOR = 100
 """An interrupt is ignored if its count is at most ``1 / _RARE_DIVISOR`` of the count of the disk's busiest interrupt.
 
@@ -25,7 +27,7 @@ def disk_cpus(folder: str, system: Path = Path("/")) -> set[int]:
     try:
         device = os.stat(folder).st_dev
         block_device = (system / "sys/dev/block" / f"{os.major(device)}:{os.minor(device)}").resolve()
-        disk = block_device if (block_device / "mq").is_dir() else block_device.parent
+        disk = block_device if is_dir(block_device / "mq") else block_device.parent
         if len(os.listdir(disk / "mq")) > 1:
             return set()
         controller = next(parent for parent in disk.parents if (parent / "subsystem").resolve().name == "pci")

@@ -18,6 +18,7 @@ from kvbus.errors import ConfigError
 from kvbus.security.key_files import FIRST_CLIENT
 from kvbus.system.folders import write_durably
 from kvbus.system.git_ignore import ignore_secrets
+from kvbus.system.paths import exists, glob, is_dir, is_file
 
 SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-backup.timer", "backup.env"
 CRON_JOB_FILE = "backup.yaml"
@@ -63,7 +64,7 @@ def backup_location(text: str) -> BackupLocation:
 
 def check_unscheduled(folder: Path) -> None:
     """Raise ``ConfigError`` if a machine in ``folder`` has a backup timer."""
-    for timer in folder.glob(f"*/{TIMER_FILE}"):
+    for timer in glob(folder, f"*/{TIMER_FILE}"):
         raise ConfigError(
             f"{timer} already schedules backups; omit --backup-to, and edit {timer.with_name(SERVICE_FILE)} to change "
             "their location"
@@ -73,7 +74,7 @@ def check_unscheduled(folder: Path) -> None:
 def admin_key(folder: Path) -> Path:
     """Return the credentials file that the backups use. Raise ``ConfigError`` if it is missing."""
     path = folder / KEYS / f"{FIRST_CLIENT}.key"
-    if not path.is_file():
+    if not is_file(path):
         raise ConfigError(f"--backup-to needs {path}; copy the credentials of a client with the admin role there")
     return path
 
@@ -130,11 +131,11 @@ def write_backup_rule(folder: Path) -> Path | None:
     Return None if ``folder`` schedules no backups, has no alert rules, or has that rule already.
     """
     path = monitoring_folder(folder) / "rules" / _RULE_FILE
-    if path.exists() or not path.parent.is_dir():
+    if exists(path) or not is_dir(path.parent):
         return None
-    if any(folder.glob(f"*/{TIMER_FILE}")) and (configs := read_node_files(folder)):
+    if any(glob(folder, f"*/{TIMER_FILE}")) and (configs := read_node_files(folder)):
         cluster = load_config(min(configs), {}).cluster
-    elif (folder / KUBERNETES / CRON_JOB_FILE).exists():
+    elif exists(folder / KUBERNETES / CRON_JOB_FILE):
         cluster = _KUBERNETES_CLUSTER
     else:
         return None

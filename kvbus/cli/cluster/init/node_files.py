@@ -10,6 +10,7 @@ from kvbus.config.schema import read_settings, read_toml
 from kvbus.core.addresses import is_wildcard, join_address, split_address
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
+from kvbus.system.paths import glob
 
 CONFIG_FILE = "kvbus.toml"
 NUMBERED_CONFIG_FILE = "kvbus-{}.toml"
@@ -26,7 +27,7 @@ def read_node_files(folder: Path) -> NodeFiles:
     Raises:
         ConfigError: A file is invalid, or the directory has both plain and numbered files.
     """
-    paths = sorted(path for path in folder.glob("*/kvbus*.toml") if _NAME.fullmatch(path.name))
+    paths = sorted(path for path in glob(folder, "*/kvbus*.toml") if _NAME.fullmatch(path.name))
     plain, numbered = ([path for path in paths if (path.name == CONFIG_FILE) == wanted] for wanted in (True, False))
     if plain and numbered:
         stray, usual = (plain[0], numbered[0]) if len(plain) <= len(numbered) else (numbered[0], plain[0])

@@ -37,6 +37,7 @@ from kvbus.errors import ConfigError
 from kvbus.local.config_files import cluster_name
 from kvbus.security.key_files import CLIENTS_FILE, CLUSTER_FILE, client_grants, cluster_keys
 from kvbus.security.new_keys import make_cluster
+from kvbus.system.paths import exists
 
 UNIT_FILE, KEYS = "kvbus.service", "keys"
 TEMPLATE_UNIT_FILE, TARGET_FILE = "kvbus@.service", "kvbus.target"
@@ -102,7 +103,7 @@ class Plan:
 
     def reuses_keys(self, folder: Path) -> bool:
         """Return whether a new cluster uses credentials that are already in ``folder``."""
-        return self.is_secured and not self.join_addresses and (folder / KEYS / CLUSTER_FILE).exists()
+        return self.is_secured and not self.join_addresses and exists(folder / KEYS / CLUSTER_FILE)
 
     def moves_monitoring(self, folder: Path) -> bool:
         """Return whether a new machine takes over the name of the directory that has the monitoring files."""
@@ -131,7 +132,7 @@ class Plan:
         new_names = [MOVED_MONITORING if moves_monitoring and name == MONITORING else name for name in names]
         new_names = [name for name in new_names if name not in self.extended]
         check_absent(folder, [*new_names, KEYS] if makes_keys else new_names)
-        if self.is_secured and self.join_addresses and not (folder / KEYS / CLUSTER_FILE).exists():
+        if self.is_secured and self.join_addresses and not exists(folder / KEYS / CLUSTER_FILE):
             raise ConfigError(
                 f"{folder / KEYS} has no {CLUSTER_FILE}; restore the cluster's credentials to that directory"
             )
@@ -144,7 +145,7 @@ class Plan:
             targets = [*scrape_targets(folder), *scrape_targets(staged)]
             if moves_monitoring:
                 (folder / MONITORING).rename(monitoring)
-            elif monitoring.name not in names and not monitoring.exists():
+            elif monitoring.name not in names and not exists(monitoring):
                 write_monitoring(staged / monitoring.name, targets)
         if has_own_targets(monitoring):
             write_targets(monitoring, targets)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from kvbus.errors import ConfigError
 from kvbus.system.folders import write_durably
+from kvbus.system.paths import exists, glob, is_dir, is_file
 
 MONITORING, KUBERNETES = "monitoring", "kubernetes"
 MOVED_MONITORING = "monitoring-files"
@@ -27,13 +28,13 @@ _IMAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/@-]*")
 def monitoring_folder(folder: Path) -> Path:
     """Return the directory in ``folder`` that has the monitoring files, or that would get them."""
     usual, moved = folder / MONITORING, folder / MOVED_MONITORING
-    is_machine = any(usual.glob("kvbus*.toml"))
-    return moved if is_machine or (has_monitoring_files(moved) and not usual.exists()) else usual
+    is_machine = any(glob(usual, "kvbus*.toml"))
+    return moved if is_machine or (has_monitoring_files(moved) and not exists(usual)) else usual
 
 
 def has_monitoring_files(folder: Path) -> bool:
     """Return whether ``folder`` is a directory that :func:`write_monitoring` created."""
-    return (folder / "rules" / "kvbus.yml").is_file() or has_own_targets(folder)
+    return is_file(folder / "rules" / "kvbus.yml") or has_own_targets(folder)
 
 
 def write_monitoring(folder: Path, targets: Sequence[str]) -> None:
@@ -46,7 +47,7 @@ def write_monitoring(folder: Path, targets: Sequence[str]) -> None:
 def has_own_targets(folder: Path) -> bool:
     """Return whether ``folder`` has a list of targets that kvbus wrote, and may therefore rewrite."""
     path = folder / TARGETS_FILE
-    return path.is_file() and _TARGETS_HEADING.encode() in path.read_bytes()
+    return is_file(path) and _TARGETS_HEADING.encode() in path.read_bytes()
 
 
 def write_targets(folder: Path, targets: Sequence[str]) -> None:
@@ -69,7 +70,7 @@ def set_image(folder: Path, image: str) -> None:
     """
     if _IMAGE.fullmatch(image) is None:
         raise ConfigError(f"--image: {image!r} is not the name of an image; write REGISTRY/kvbus:TAG")
-    for manifest in folder.glob("*.yaml"):
+    for manifest in glob(folder, "*.yaml"):
         text = manifest.read_text(encoding="utf-8")
         manifest.write_text(text.replace(" image: kvbus\n", f' image: "{image}"\n'), encoding="utf-8")
 
@@ -77,9 +78,9 @@ def set_image(folder: Path, image: str) -> None:
 def _copy(name: str, patterns: Sequence[str], folder: Path) -> None:
     # The wheel has these directories inside the package (hatch_build.py), and a checkout has them next to it.
     packaged = _PACKAGE / "deployment"
-    source = (packaged if packaged.is_dir() else _PACKAGE.parent) / name
+    source = (packaged if is_dir(packaged) else _PACKAGE.parent) / name
     for pattern in patterns:
-        paths = sorted(source.glob(pattern))
+        paths = glob(source, pattern)
         if not paths:
             raise ConfigError(f"{source / pattern} is missing from this installation; install kvbus again")
         for path in paths:

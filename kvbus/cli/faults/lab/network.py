@@ -14,6 +14,7 @@ from pathlib import Path
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.errors import ConfigError
 from kvbus.local.folder import ClusterFolder
+from kvbus.system.paths import exists
 
 LAB_VARIABLE = "KVBUS_LAB"
 # This path is a tmpfs on every Linux system, and the lab can safely mount its own tmpfs over it.
@@ -123,7 +124,7 @@ def current_network() -> Network:
             "kvbus lab --run -- COMMAND"
         )
     folder = Path(named)
-    if not (folder / "net" / _OUTER).exists():
+    if not exists(folder / "net" / _OUTER):
         raise ConfigError(f"{LAB_VARIABLE} is {folder}, which is not a lab; start one with: kvbus lab --run -- COMMAND")
     return Network(folder, [node.name for node in ClusterFolder(folder).nodes()])
 
