@@ -172,7 +172,7 @@ def test_rebuild_sends_each_key_once_and_uses_both_peers() -> None:
 
 
 @pytest.mark.parametrize("coordinator", ["n1", "n3"])
-def test_rebuilding_replica_does_not_count_for_a_strict_delete_without_a_context(coordinator: str) -> None:
+def test_rebuilding_replica_does_not_count_for_a_delete_without_a_context(coordinator: str) -> None:
     world = settled_world(3, partitions=1)
     world.stop("n3")
     with world.client("n1") as client:
@@ -186,7 +186,10 @@ def test_rebuilding_replica_does_not_count_for_a_strict_delete_without_a_context
         client.put(b"other", b"1", w=2)
         with pytest.raises(RequestTimeout, match="being rebuilt"):
             client.delete(b"session", w=2)
-        client.delete(b"other")
+        assert client.delete(b"other").degraded
+        world.stop("n3" if coordinator == "n1" else "n1")
+        world.timeline.run(5)
+        assert client.delete(b"other").degraded
 
 
 def test_partition_whose_stream_was_refused_is_still_sent_only_once(monkeypatch) -> None:

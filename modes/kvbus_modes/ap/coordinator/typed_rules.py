@@ -8,10 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.locator import Located
-from kvbus.core.quorum import Requirement
 from kvbus.core.tick import Effects
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Result, Write, decode_write
-from kvbus.core.types import NodeMask
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error
@@ -93,9 +91,8 @@ class TypedRules(WriteRules):
         """Ask for the versions that removals have missed, together with their values."""
         return REPLACES | WITH_VALUES if _may_repeat(versions) else 0
 
-    def counts_while_rebuilding(self, versions: Versions, requirement: Requirement, peers: NodeMask) -> bool:
-        """Count for removals only if their quorum is best-effort and no other replica is available."""
-        return not (_may_repeat(versions) and (peers or requirement.is_strict))
+    def counts_while_rebuilding(self, versions: Versions) -> bool:
+        return not _may_repeat(versions)
 
     def repeat(
         self, versions: Versions, extra_siblings: Mapping[bytes, bytes], out: Effects
