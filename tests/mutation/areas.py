@@ -16,11 +16,11 @@ def _in(folder: str, names: str) -> tuple[str, ...]:
 
 AREAS = {
     "paxos": Area(
-        files=("kvbus/cluster/paxos.py",),
+        files=_in("kvbus/cluster", "paxos sole_voter"),
         tests=(
-            *_in("unit/cluster", "test_paxos test_paxos_rules"),
+            *_in("unit/cluster", "test_paxos test_paxos_rules test_sole_voter"),
             "scripts",
-            *_in("sim/cluster", "test_concurrent_changes test_first_change"),
+            *_in("sim/cluster", "test_concurrent_changes test_first_change test_sole_voter"),
             "sim/disks/test_topology_on_full_disks.py",
         ),
     ),

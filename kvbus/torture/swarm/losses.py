@@ -182,7 +182,7 @@ class Losses:
         """Return whether every partition and the topology would survive if the node lost its data."""
         document = self._world.topology.state
         if document.voters() == [document.named(name)] and not self._world.is_agreed():
-            # In a cluster of two, one member decides topology changes alone. It may hold the only record of a change.
+            # A sole voter may hold the only record of a join, a force-removal or a change that it has not confirmed.
             return False
         for partition, owners in enumerate(document.owners):
             move = document.moves.get(partition)
