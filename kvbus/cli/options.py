@@ -77,7 +77,7 @@ ContextOption = Annotated[
     typer.Option(
         "--ctx",
         metavar="HEX",
-        description="Causal context from an earlier get. Versions written since then are kept.",
+        description="Context from an earlier get. Versions written since then are kept.",
     ),
 ]
 DeleteContextOption = Annotated[
@@ -85,7 +85,7 @@ DeleteContextOption = Annotated[
     typer.Option(
         "--ctx",
         metavar="HEX",
-        description="Causal context from an earlier get. Only the versions it covers are deleted.",
+        description="Context from an earlier get. Only the versions it covers are deleted.",
     ),
 ]
 TtlOption = Annotated[
@@ -105,7 +105,7 @@ StaleOption = Annotated[
 ]
 DebugOption = Annotated[
     bool,
-    typer.Option("--debug", description="Show the causal context (the token for --ctx) and the writes that it covers."),
+    typer.Option("--debug", description="Show the context (the token for --ctx) and the writes that it covers."),
 ]
 EngineOption = Annotated[
     str,

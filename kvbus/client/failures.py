@@ -10,11 +10,16 @@ class Siblings(KvbusError):
 
     Args:
         values: The siblings.
-        ctx: The causal context that records all of the siblings.
+        ctx: The causal context that records all of the siblings. It is None after a scan, which reads no contexts.
     """
 
     def __init__(self, values: Sequence[bytes], ctx: bytes | None) -> None:
-        super().__init__(f"{len(values)} siblings; merge .values and put the result with ctx=.ctx, or use modify()")
+        advice = (
+            "use modify() to merge them"
+            if ctx is None
+            else "merge .values and put the result with ctx=.ctx, or use modify()"
+        )
+        super().__init__(f"{len(values)} siblings; {advice}")
         self.values = list(values)
         self.ctx = ctx
 

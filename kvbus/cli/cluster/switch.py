@@ -21,7 +21,7 @@ from kvbus.system.byte_text import readable
 _TO_LINEARIZABLE = (
     "Reads and writes become linearizable, and cas, increments, locks and transactions become available.",
     "A request fails unless a majority of the key's replicas can be reached.",
-    "Requests with ctx, r, w or cl are refused.",
+    "Requests with r, w or cl are refused. A write with an outdated ctx fails instead of adding a sibling.",
 )
 _TO_MERGING = (
     "The keyspace stays available during network partitions, but a read can miss the last write.",

@@ -147,7 +147,7 @@ class SessionClient:
                     dead_at[key] = end
                 elif op == "add":
                     self._live_keys.append(key)
-                    self._contexts[key] = reply.ctx
+                    self._contexts[key] = reply.ctx if reply.rev is None else None
             self.measurements.samples.append(Sample(start, end, outcome))
 
 

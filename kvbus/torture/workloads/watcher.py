@@ -83,8 +83,9 @@ class Watcher:
         for change in state.pending:
             key = cast("bytes", change.key)
             before = self._known.get(key)
-            # A deletion has no context once all nodes have garbage-collected its tombstone.
-            if before is not None and (change.values or change.ctx) and self._is_regression(before, change):
+            # A deletion has no version in a CP keyspace, or once all nodes have garbage-collected its tombstone.
+            has_version = change.values or (change.rev is None and change.ctx)
+            if before is not None and has_version and self._is_regression(before, change):
                 self._regression = (
                     self._regression or f"{key!r}: {change.values} arrived after the newer {before.values}"
                 )
