@@ -4,7 +4,7 @@ from random import Random
 
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.survey import survey_members
-from kvbus.backup.targets import Target, check_targets, prepare_targets
+from kvbus.backup.targets import Target, check_targets, prepare_targets, require_members
 from kvbus.core.keyspace import Keyspace
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from tests.sim.worlds import settled_world
@@ -51,4 +51,5 @@ def pins(world):
 def prepare(world, entry, now_ms=NOW_MS):
     targets, found = [Target("bank", "bank", entry)], perform(world, survey_members())
     check_targets(targets, found)
+    require_members(targets, found)
     return perform(world, prepare_targets(targets, found, NOW_MS, now_ms))

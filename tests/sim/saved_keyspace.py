@@ -14,8 +14,26 @@ from tests.sim.backups import perform
 from tests.sim.redis_gateway import AwaitableClient
 
 
+class _ScanningClient(AwaitableClient):
+    def scan(self, *arguments, **options):
+        return _Entries(self._client.scan(*arguments, **options))
+
+
+class _Entries:
+    def __init__(self, entries):
+        self._entries = entries
+
+    async def __aiter__(self):
+        for entry in self._entries:
+            yield entry
+
+    @property
+    def degraded(self):
+        return self._entries.degraded
+
+
 class SavedKeyspace:
-    """A backup of the keyspace ``default``, which can be restored with ``--overwrite`` or ``--if-absent``."""
+    """A backup of the keyspace ``default``. By default, it is restored with ``--overwrite``."""
 
     def __init__(self, world):
         driver = SimulatedDriver(world, Random(1))
@@ -27,9 +45,9 @@ class SavedKeyspace:
 
     def use(self, world):
         """Make ``world`` the cluster into which the backup is restored."""
-        self._world, self.client, self.warnings = world, AwaitableClient(world.client()), []
+        self._world, self.client, self.warnings = world, _ScanningClient(world.client()), []
 
-    def restore(self, into=None, *, if_absent=False, prefix=b"", confirm_deletions=None):
+    def restore(self, into=None, *, if_absent=False, overwrite=True, prefix=b"", confirm_deletions=None, partitions=()):
         async def run(procedure):
             return perform(self._world, procedure)
 
@@ -38,12 +56,13 @@ class SavedKeyspace:
             manifest=self._manifest,
             targets=select_targets(self._manifest, ["default"], into),
             prefix=prefix,
-            overwrite=not if_absent,
+            overwrite=overwrite and not if_absent,
             if_absent=if_absent,
             clock=self._world.processes["n1"].clock.wall_ms,
             open_client=lambda client_class: nullcontext(self.client),
             warn=self.warnings.append,
             track_progress=lambda *names: nullcontext(lambda done, total: None),
             confirm_deletions=confirm_deletions,
+            partitions=frozenset(partitions),
         )
         asyncio.run(restore.run(SimpleNamespace(run=run), perform(self._world, survey_members()), 10_240))

@@ -17,6 +17,7 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.sim.disk import MemoryDisk
 from kvbus.transfer.dump_info import with_dump_info
 from kvbus.transfer.records import Record, Version
+from tests.sim import switches
 from tests.sim.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
 from tests.sim.node_requests import ask, refusal
 from tests.sim.rebalancing import corrupt
@@ -256,11 +257,19 @@ def partial_restore(cluster, client, consumer, monkeypatch):
     client.put("restored", "1")
     saved = SavedKeyspace(cluster.world)
     client.put("restored", "2")
-    afresh = []
-    saved.client.before["put"] = lambda: afresh or afresh.append(Consumer(cluster))
+    assert consumer.read() == [(b"restored", b"1"), (b"restored", b"2")]
     saved.restore(prefix=b"rest")
+    assert consumer.read() == [(b"restored", b"1")], "the feed omits the restore's marker"
+    assert saved.warnings == []
+
+
+@row()
+def restore_from_another_cluster(cluster, client, consumer, monkeypatch):
+    saved = SavedKeyspace(switches.cluster("cp", 1, placement="tags"))
+    saved.use(cluster.world)
+    saved.restore(confirm_deletions=lambda deletions: saved.warnings.append("asked"))
+    assert saved.warnings == ["the restore raises the revisions of default, which ends its change feeds", "asked"]
     assert consumer.loss() == "replaced"
-    assert afresh[0].read() == [(b"restored", b"1")], "the feed omits the restore's marker"
 
 
 @row(nodes=3)

@@ -136,5 +136,5 @@ def test_restore_creates_the_keyspace_with_the_setting(world, backup, key, value
     targets = [Target(f"restored-{key}", key, backup.keyspaces[key])]
     survey = perform(world, survey_members())
     perform(world, prepare_targets(targets, survey, NOW_MS, NOW_MS))
-    perform(world, restore_late_settings(targets, survey, pytest.fail))
+    perform(world, restore_late_settings(targets, survey))
     assert reported(world)[f"restored-{key}"][key] == value

@@ -10,7 +10,8 @@ import pytest
 
 from kvbus.backup.catalog import Catalog
 from kvbus.backup.manifest import KeyspaceBackup, Manifest, StoredPage
-from kvbus.backup.targets import Target, with_overlapping_quorums
+from kvbus.backup.target_settings import with_overlapping_quorums
+from kvbus.backup.targets import Target
 from kvbus.cli.backup.restore import _confirm
 
 NOW_MS = 1_000_000
