@@ -3,11 +3,11 @@
 from collections import Counter
 
 from kvbus.config.data_centres import critical_dcs
+from kvbus.config.founding import first_topology
 from kvbus.config.loader import NodeConfig, replication_factor
 from kvbus.config.schema import ClusterSection
 from kvbus.core.addresses import is_ip_address, is_wildcard, split_address
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
-from kvbus.core.topology import Topology
 from kvbus.core.topology.replication_factor import total_replicas
 from kvbus.plugins import mode_capabilities
 
@@ -99,10 +99,7 @@ def _shared_hosts(config: NodeConfig) -> list[str]:
     hosts = [host for member in config.members if (host := host_of(member.client))]
     if len(set(hosts)) == len(hosts):
         return []
-    first = Topology.first(
-        members=config.members, partitions=config.partitions, replicas=config.replicas,
-        raft_groups=config.raft_groups, copysets=config.copysets,
-    )  # fmt: skip
+    first = first_topology(config)
     return shared_host_warnings([host_of(member.client) for member in first.members], first.owners)
 
 

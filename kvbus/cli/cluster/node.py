@@ -51,8 +51,11 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
     """Validate a configuration file and print it with the defaults filled in."""
     import tomli_w
 
+    from kvbus.config.founding import find_founding_problem
     from kvbus.config.loader import load_config
     from kvbus.config.warnings import config_warnings
+    from kvbus.errors import ConfigError
+    from kvbus.ports.disk import NEW_CLUSTER_NAME
     from kvbus.security.key_files import client_grants, cluster_keys
 
     with report_errors(output):
@@ -60,6 +63,11 @@ def check_config(config: ConfigOption, output: OutputOption = Output.TABLE) -> N
         if settings.keys:
             cluster_keys(Path(settings.keys))
             client_grants(Path(settings.keys))
+        # The caller may lack the permission to read the data directory. The node repeats this check.
+        if os.access(Path(settings.data_dir, NEW_CLUSTER_NAME), os.F_OK) and (
+            problem := find_founding_problem(settings)
+        ):
+            raise ConfigError(problem)
         effective = settings.effective()
         if output is Output.JSON:
             print_json(cast("Mapping[str, object]", effective))

@@ -20,12 +20,16 @@ def host_of(address: str) -> str:
     return "" if ip.is_loopback or ip.is_unspecified else str(ip)
 
 
-def shared_host_warnings(hosts: Sequence[str], owners: Sequence[Sequence[int]]) -> list[str]:
-    """Return a warning for each host with several replicas of a partition. ``owners`` holds indexes into ``hosts``."""
+def shared_partitions(hosts: Sequence[str], owners: Sequence[Sequence[int]]) -> dict[str, int]:
+    """Count the partitions of which each host has several replicas. ``owners`` holds indexes into ``hosts``."""
     rows = (Counter(hosts[node] for node in row) for row in owners)
-    shared = Counter(host for row in rows for host, count in row.items() if host and count > 1)
+    return Counter(host for row in rows for host, count in row.items() if host and count > 1)
+
+
+def shared_host_warnings(hosts: Sequence[str], owners: Sequence[Sequence[int]]) -> list[str]:
+    """Return a warning for each host with several replicas of a partition."""
     return [
         f"{count} of {len(owners)} partitions have several replicas on host {host}, which can fail together; "
         "give each machine its own rack, and use at least as many machines as replicas"
-        for host, count in sorted(shared.items())
+        for host, count in sorted(shared_partitions(hosts, owners).items())
     ]

@@ -3,6 +3,7 @@
 import json
 import re
 from contextlib import nullcontext
+from functools import partial
 from importlib import import_module
 from shutil import copy, rmtree
 
@@ -89,11 +90,16 @@ def test_unusable_requests_write_nothing(tmp_path):
     assert not (tmp_path / "d").exists()
 
 
-def test_check_config_warns_if_machines_are_not_racks(tmp_path):
+def test_check_config_warns_if_machines_are_not_racks_and_fails_for_a_new_cluster(tmp_path):
     init(tmp_path, THREE, *FOUR_EACH)
     path = tmp_path / "a" / "kvbus-1.toml"
     path.write_text(re.sub(r'rack = "."', 'rack = "r1"', path.read_text()))
     assert "of 64 partitions have several replicas on host 10.0.0.1" in config_warnings(load_config(path, {}))[0]
+    environment = {"KVBUS_NODE__DATA_DIR": str(tmp_path), "KVBUS_SECURITY__KEYS": str(tmp_path / "keys")}
+    check = partial(CliRunner().invoke, app, ["check-config", "--config", str(path)], env=environment)
+    assert check().exit_code == 0
+    (tmp_path / "NEW_CLUSTER").touch()
+    assert (check().exit_code, "give each machine its own rack in" in check().output) == (1, True)
 
 
 @pytest.mark.parametrize(("host", "warns"), [("db1", True), ("[fd00::1]", True), ("127.0.0.1", False)])

@@ -62,6 +62,13 @@ def test_node_starts_without_the_secret_only_after_the_edit_for_an_open_cluster(
     assert load_config(Path(os.devnull), variables | dict([edit])).insecure
 
 
+def test_pods_never_share_a_machine() -> None:
+    template = of_kind("StatefulSet")["spec"]["template"]
+    (term,) = template["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert term["topologyKey"] == "kubernetes.io/hostname"
+    assert term["labelSelector"]["matchLabels"] == template["metadata"]["labels"]
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_manifest_matches_the_kubernetes_schemas(version: str) -> None:
     for each in documents():

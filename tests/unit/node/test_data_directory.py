@@ -88,6 +88,24 @@ def test_node_may_found_a_cluster_only_with_the_file_or_the_setting() -> None:
     assert members.asked == []
 
 
+def test_founder_refuses_replicas_that_needlessly_share_a_machine() -> None:
+    config = replace(FIRST, members=(*FOUNDERS, member("n4", "n1")))
+    with pytest.raises(ConfigError, match=r"several replicas on host n1.*own rack"):
+        start(disk := founding_disk(), config, Members(config))
+    assert disk.list() == [NEW_CLUSTER_NAME]
+    # Without the file, the node may be an emptied member of an existing cluster.
+    disk, events = MemoryDisk(), []
+    waiting = DataDirectory(disk, config, lambda event, fields: events.append(fields), wall_ms=WALL_MS)
+    assert "several replicas on host n1" in events[0]["reason"]
+    disk.replace(NEW_CLUSTER_NAME, b"")
+    assert not waiting.may_found()
+    with pytest.raises(ConfigError, match="several replicas"):
+        start(disk, config, Members(config))
+    waiting.remember_peers(Handshake(OWN, {}, {}, joined=True))
+    disk.replace(NEW_CLUSTER_NAME, b"")
+    assert start(disk, config, Members(config)).identity.joined
+
+
 def test_founder_keeps_its_file_until_its_acceptance_is_durable() -> None:
     disk, handshake = founding_disk(), Handshake(OWN, {}, {}, joined=False)
     start(disk, FIRST, Members(FIRST)).remember_peers(handshake)
