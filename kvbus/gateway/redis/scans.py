@@ -90,9 +90,9 @@ class Scans:
         return KeyCounts(keys, keys * len(ttls_ms) // max(1, len(stored)), sum(ttls_ms) // max(1, len(ttls_ms)))
 
     async def flush(self) -> None:
-        keyspace, self._reuse_until = await self._store.describe(), -inf
+        self._reuse_until = -inf
         async for keys in self._pages(b""):
-            for outcome in await self._store.delete(keyspace, keys, self._store.deadline()):
+            for outcome in await self._store.delete(keys, self._store.deadline()):
                 if isinstance(outcome, ClientError):
                     raise outcome
 

@@ -2,6 +2,8 @@
 
 import asyncio
 import socket
+from contextlib import ExitStack
+from functools import partial
 from random import Random
 
 import hiredis
@@ -120,29 +122,38 @@ def comparable(name: bytes, reply):
     return sorted(reply) if name in UNORDERED else reply
 
 
+def send_to_redis(connection, reader, *commands) -> list:
+    connection.sendall(b"".join(map(packed, commands)))
+    replies = []
+    while len(replies) < len(commands):
+        if (reply := reader.gets()) is ...:
+            reader.feed(connection.recv(1 << 16))
+        else:
+            replies.append(reply)
+    return replies
+
+
 @pytest.fixture
-def reference(tmp_path_factory):
-    """Yield a function that sends commands to a Redis server and returns the replies."""
+def connect_to_redis(tmp_path_factory):
+    """Start a Redis server. Each connection to it is a function that sends commands and returns the replies."""
     need("redis-server")
     path = tmp_path_factory.mktemp("redis") / "socket"
     with (
         running(["redis-server", "--port", "0", "--unixsocket", str(path), "--save", ""], cwd=path.parent),
-        socket.socket(socket.AF_UNIX) as connection,
+        ExitStack() as connections,
     ):
-        wait_for(lambda: connection.connect_ex(str(path)) == 0, seconds=30, pause_seconds=0.05)
-        reader = hiredis.Reader(replyError=Error, notEnoughData=...)
 
-        def send(*commands) -> list:
-            connection.sendall(b"".join(map(packed, commands)))
-            replies = []
-            while len(replies) < len(commands):
-                if (reply := reader.gets()) is ...:
-                    reader.feed(connection.recv(1 << 16))
-                else:
-                    replies.append(reply)
-            return replies
+        def connect():
+            connection = connections.enter_context(socket.socket(socket.AF_UNIX))
+            wait_for(lambda: connection.connect_ex(str(path)) == 0, seconds=30, pause_seconds=0.05)
+            return partial(send_to_redis, connection, hiredis.Reader(replyError=Error, notEnoughData=...))
 
-        yield send
+        yield connect
+
+
+@pytest.fixture
+def reference(connect_to_redis):
+    return connect_to_redis()
 
 
 @pytest.mark.long
@@ -186,6 +197,78 @@ def test_pipelines_take_effect_in_order_as_in_redis(reference, placement, seeds)
                 revisions = [client.get(key, any_type=True).rev for key in markers]
                 assert all(revisions), f"seed {seed}"
                 assert revisions == sorted(revisions), f"seed {seed}: {commands}"
+
+
+def command_near_a_limit(random: Random) -> tuple:
+    """Return a command that Redis serves, and that the gateway refuses now and then."""
+    name, value = random.choice("ab"), "x" * random.choice([1, 3000, 6000, 11_000])
+    return random.choice(
+        [
+            *(("SET", name, value), ("APPEND", name, value), ("SETRANGE", name, len(value), "y"), ("DEL", name)),
+            *(("HSET", "hash", name, value), ("HDEL", "hash", name), ("SADD", "set", name + value), ("DEL", "set")),
+            *(("INCR", "count"), ("INCR", "count"), ("INCR", "hash"), ("EXISTS", "k" * random.choice([1, 1, 2000]))),
+        ]
+    )
+
+
+def as_script(commands: list[tuple]) -> tuple:
+    calls = " ".join(f"redis.call({', '.join(repr(str(word)) for word in each)})" for each in commands)
+    return "EVAL", calls, 0
+
+
+def test_a_transaction_or_script_has_its_effect_in_redis_or_none_at_a_limit(reference):
+    state = ["MGET a b count", "HMGET hash a b", "SCARD set"]
+    random, outcomes = Random(0), set()
+    with simulated_gateway(simulated_cluster()) as gateway:
+        redis = gateway.connect("typed")
+        for step in range(200):
+            commands = [command_near_a_limit(random) for _ in range(random.randint(2, 4))]
+            form, unit = random.choice(
+                [
+                    ("transaction", ["MULTI", *commands, "EXEC"]),
+                    ("script", [as_script(commands)]),
+                    ("script in a transaction", ["MULTI", commands[0], as_script(commands[1:]), "EXEC"]),
+                ]
+            )
+            # The neighbours can share the unit's commit, and must not share its refusal.
+            before, *_, reply, after = redis.pipeline("INCR count", *unit, "INCR count")
+            is_refused = isinstance(reply, Error) and ("nothing was written" in reply or reply.startswith("EXECABORT"))
+            expected = reference("INCR count", *(["PING"] if is_refused else unit), "INCR count")
+            assert [before, after] == [expected[0], expected[-1]], f"step {step}"
+            assert is_refused or without_messages(reply) == without_messages(expected[-2]), f"step {step}"
+            assert redis.pipeline(*state) == reference(*state), f"step {step}"
+            outcomes.add((form, is_refused))
+    assert len(outcomes) == 6
+
+
+@pytest.mark.parametrize("count", [2, 64, 65, 1024, 1025])
+@pytest.mark.parametrize("name", ["MGET", "EXISTS"])
+def test_a_read_of_many_keys_gives_a_reply_that_redis_has_given_meanwhile(reference, name, count):
+    """The first and the last key change together, also between the two halves of each of the gateway's reads."""
+    cluster, random = simulated_cluster(), Random(count)
+    keys, other = [f"key{number}" for number in range(count)], cluster.client(keyspace="one")
+    read, ends, possible, writes = (name, *keys), [keys[0], keys[-1]], [], []
+
+    def write():
+        if writes and random.random() < 0.7:
+            if value := writes.pop():
+                other.txn(put=dict.fromkeys(ends, value))
+                reference(("MSET", ends[0], value, ends[1], value))
+            else:
+                other.txn(delete=ends)
+                reference(("DEL", *ends))
+            possible.extend(reference(read))
+
+    async def get_in_halves(batch, **options):
+        first = await get(batch[: len(batch) // 2], **options)
+        write()
+        return first + await get(batch[len(batch) // 2 :], **options)
+
+    with simulated_gateway(cluster) as gateway:
+        redis, get, gateway.client.get_many = gateway.connect(), gateway.client.get_many, get_in_halves
+        for step in range(6):
+            possible[:], writes[:] = reference(read), [f"{step}a", f"{step}b"] if step % 2 else [None]
+            assert redis(*read) in possible, f"step {step}"
 
 
 @pytest.mark.long

@@ -48,10 +48,20 @@ def test_a_pipeline_on_one_set_shares_a_commit(gateway):
     assert (replies, calls) == ([1] * 300, ["get_many", "txn"])
 
 
-def test_mget_of_100_keys_is_one_request_under_the_highest_limit_on_values():
+@pytest.mark.parametrize(
+    ("keyspace", "count", "calls"),
+    [
+        ("typed", 1, ["get_many"]),
+        ("typed", 8, ["get_many", "get_many"]),
+        ("typed", 100, ["get_many", "txn"]),
+        ("tags", 100, ["get_many"]),
+        ("newest", 100, ["get_many"]),
+    ],
+)
+def test_mget_is_one_read_and_at_most_one_check_under_the_highest_limit_on_values(keyspace, count, calls):
     with simulated_gateway(simulated_cluster(value_bytes=1 << 20)) as gateway:
-        mget = " ".join(["MGET", *map(str, range(100))])
-        assert requests_of(gateway, gateway.connect("typed"), mget) == ([[None] * 100], ["get_many"])
+        mget = " ".join(["MGET", *map(str, range(count))])
+        assert requests_of(gateway, gateway.connect(keyspace), mget) == ([[None] * count], calls)
 
 
 def test_commit_that_arrives_just_before_its_id_is_retired_reports_no_outdated_read():

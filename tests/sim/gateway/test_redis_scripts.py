@@ -396,7 +396,18 @@ def test_a_slow_group_is_committed_in_parts_and_in_order(gateway, redis, monkeyp
 def test_keys_may_contain_text_that_is_not_used_as_a_key(redis, prefix):
     script = ("EVAL", "return redis.call('INCR', 'k')", 1, prefix)
     assert redis.pipeline(script, "GET k") == [1, b"1"]
-    assert redis.pipeline("MULTI", script, ("EVAL", ADD, 1, prefix), "EXEC")[-1] == [2, Fails("a key must have")]
+    assert redis.pipeline("MULTI", script, "EXEC", ("EVAL", ADD, 1, prefix))[-2:] == [[2], Fails("a key must have")]
+
+
+def test_a_script_that_catches_a_refusal_keeps_its_writes(redis):
+    script = "redis.call('SET', 'k', 1) return redis.pcall('LPUSH', 'list', 1).err and 'caught'"
+    assert redis.pipeline("MULTI", ("EVAL", script, 0), "EXEC", "GET k")[-2:] == [[b"caught"], b"1"]
+
+
+def test_a_refusal_in_a_void_run_does_not_discard_the_transaction(redis):
+    assert redis.pipeline(("SET", "k", "x" * 10_000), "SET flag 1") == [OK, OK]
+    script = ("EVAL", "if redis.call('GET', 'flag') then redis.call('DEL', KEYS[1]) end", 1, "k")
+    assert redis.pipeline("MULTI", script, ("APPEND", "k", "x" * 1000), "EXEC")[-1] == [None, 1000]
 
 
 @pytest.mark.parametrize("command", ["SPOP", "SRANDMEMBER"])

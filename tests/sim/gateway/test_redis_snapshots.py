@@ -6,12 +6,14 @@ from itertools import count
 import hiredis
 import pytest
 
+from kvbus.errors import NoQuorum
 from kvbus.gateway.redis import evaluation
 from kvbus.gateway.redis.commands import sets as set_commands
 from kvbus.gateway.redis.replies import encode_in_steps
 from kvbus.gateway.redis.requests import store
 from kvbus.gateway.redis.requests.store import RefusalLog
 from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.redis_replies import Fails
 
 
 @pytest.fixture
@@ -41,6 +43,33 @@ def test_union_is_not_starved(cluster, gateway):
     redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
     write_before(gateway, ["txn", "get_many"], lambda number: other.add("ab"[number % 2], b"%d" % number))
     assert redis("SUNION a b") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("key_count", [2, 200])
+def test_mget_is_not_starved(cluster, gateway, key_count):
+    redis, other = gateway.connect("typed"), cluster.client(keyspace="typed")
+    write_before(gateway, ["txn", "get_many"], lambda number: other.txn(put={"a": f"{number}", "b": f"{-number}"}))
+    a, *_, b = redis("MGET", "a", *range(key_count - 2), "b")
+    assert int(a) == -int(b)
+
+
+def test_mget_of_more_keys_than_a_transaction_fails_while_they_keep_changing(cluster, gateway):
+    redis, other = gateway.connect(), cluster.client(keyspace="one")
+
+    def write(_):
+        gateway.loop.now += 0.1
+        other.incr("0")
+
+    write_before(gateway, ["get_many"], write)
+    assert redis("MGET", *range(1025)) == Fails("^TRYAGAIN other clients kept changing")
+
+
+def test_mget_fails_if_its_check_fails(gateway):
+    async def refuse(**_):
+        raise NoQuorum("no leader")
+
+    gateway.client.txn = refuse
+    assert gateway.connect()("MGET", *range(200)) == Fails("^TRYAGAIN")
 
 
 @pytest.mark.parametrize("cold_keys", [0, 3])
