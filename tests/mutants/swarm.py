@@ -16,13 +16,8 @@ from kvbus_modes.ap.export import ApExporter
 from kvbus_modes.ap.repair import rebalancing
 from kvbus_modes.ap.repair.background import Work
 from kvbus_modes.ap.versions import record
-from kvbus_modes.cp.raft.entries import Change
-from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_modes.cp.requests import counters
 from kvbus_modes.cp.requests.dispatch import Dispatcher
-from kvbus_modes.cp.requests.group_request import (
-    Updates,
-)
 from tests.mutants.planting import Mutant, replace_function, replace_method
 
 
@@ -30,11 +25,9 @@ def increment_id_expires() -> None:
     """The id of an increment expires with its counter, so a repeated increment counts again."""
     original = counters.increments
 
-    def increments(
-        asked: Updates, ahead: counters.PendingRecords, receipt_keys: ReceiptKeys, time_ms: int
-    ) -> tuple[Change, counters.Numbers]:
+    def increments(request, pending_records, receipt_keys, time_ms, restores):
         with patch.object(counters, "_BEFORE_ANY_EXPIRY_MS", time_ms):
-            return original(asked, ahead, receipt_keys, time_ms)
+            return original(request, pending_records, receipt_keys, time_ms, restores)
 
     replace_function(original, increments)
 

@@ -2,6 +2,7 @@
 
 - A read is repeated as it is.
 - An increment, an update and a transaction get a random id, which the Raft group remembers for an hour.
+- A transaction with the caller's id also gets a random mark, so that the node can tell a copy from a later call.
 - A put, a delete and a ``cas`` are sent as a transaction with such an id.
 - A touch is tied to one revision. If its outcome is unknown, the value is written again, which ends that revision.
 
@@ -21,6 +22,7 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.failures import rejected_field
 from kvbus.client.machine.hedging import Request
 from kvbus.client.machine.watches import WatchRequest
+from kvbus.client.naming import RESULT_PREFIX
 from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, as_deletion, plain_outcome
 from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
@@ -32,6 +34,7 @@ Fields = dict[str, Any]
 _REFUSALS = (BadRequest, TooLarge, UnknownOp, Unsupported)
 _TXN_OPTIONS = frozenset({"ttl_ms", "keep_ttl", "persist", "rev"})
 """The options of a single write that a transaction can express."""
+_MARK_BYTES = 8
 _MAX_ROUNDS = 4
 """A write that must read first is sent without retries after other writers have intervened this often."""
 
@@ -50,6 +53,15 @@ def write_reply(write: Operation, transaction: TxnReply) -> Outcome:
     """Return the reply of a put, a delete or a ``cas`` that ``transaction`` has committed."""
     reply = plain_outcome(None, transaction.rev or 0)
     return as_deletion(reply) if write.value is None else reply
+
+
+def _needs_earlier_values(transaction: Fields) -> bool:
+    """Return whether a transaction writes, and must return values from before its writes.
+
+    ``transact`` reads its stored result only for the case that another call has committed.
+    """
+    reads = [key for key in transaction.get("get", ()) if not key.startswith(RESULT_PREFIX)]
+    return bool(reads) and ("put" in transaction or "delete" in transaction)
 
 
 class RepeatedCall:
@@ -72,15 +84,14 @@ class RepeatedCall:
     def send_until_decided(self) -> Steps:
         """Repeat the operation until its outcome is known or its deadline is near."""
         kind, fields = self._operation.kind, self._fields
-        if kind not in WRITES or (kind == TXN and "put" not in fields and "delete" not in fields):
+        if kind not in WRITES or (kind == TXN and fields.keys().isdisjoint(("put", "delete", "retire"))):
             return (yield from self._read(partial(self._copy, fields)))
         outcome: Outcome | None
         if kind in ("incr", "update"):
             send = partial(self._copy, {"once": self._random_bytes(ID_BYTES), **fields})
             outcome = yield from failover.repeat(send, Schedule(self._clock, self._deadline))
         elif kind == TXN:
-            has_own_reads = "get" in fields and "once" not in fields
-            outcome = yield from (self._read_and_commit() if has_own_reads else self._commit(fields))
+            outcome = yield from (self._read_and_commit() if _needs_earlier_values(fields) else self._commit(fields))
         else:
             outcome = yield from (self._touch() if kind == "touch" else self._write())
         if isinstance(outcome, Unsupported) and rejected_field(outcome) == "once":
@@ -104,7 +115,10 @@ class RepeatedCall:
         """Repeat a transaction. An id from the caller is never retired, because the caller may use it again."""
         is_callers_id = "once" in fields
         fields = {"once": self._random_bytes(ID_BYTES), **fields}
-        retirement = {"get": (self._key,), "once": fields["once"], "retire": True}
+        if is_callers_id:
+            fields["mark"] = self._random_bytes(_MARK_BYTES)
+        # Only the retirement of a random id has a mark, so the id itself can serve as that mark.
+        retirement = {"get": (self._key,), "once": fields["once"], "mark": fields["once"], "retire": True}
         outcome = yield from failover.commit(
             partial(self._request, TXN, fields),
             None if is_callers_id else partial(self._request, TXN, retirement),
@@ -115,19 +129,28 @@ class RepeatedCall:
         return TxnReply(outcome.rev, []) if isinstance(outcome, TxnReply) and not is_callers_id else outcome
 
     def _read_and_commit(self) -> failover.Steps[Request, Outcome | None]:
-        """Split a transaction that reads and writes, because a replayed one no longer has the earlier values."""
+        """Split a transaction that reads and writes, because a second copy no longer finds the earlier values."""
+        conditions: dict[bytes, int] = dict(self._fields.get("expect", ()))
         reads: Fields = {name: self._fields[name] for name in ("expect", "get") if name in self._fields}
         writes = {name: value for name, value in self._fields.items() if name not in reads}
+        if "once" in writes:
+            # Another call may have used the caller's id. Only the commit finds that out. It then ignores the
+            # conditions and returns the current values.
+            reads = {"get": reads["get"]}
+            writes |= reads
         for _ in range(_MAX_ROUNDS):
             before = yield from self._read(partial(self._request, TXN, reads))
             if not isinstance(before, TxnReply):
                 return before
             expect = dict(zip(reads["get"], (each.rev for each in before.reads), strict=True))
-            outcome = yield from self._commit(
-                {**writes, "expect": (*(expect | dict(reads.get("expect", ()))).items(),)}
-            )
+            outcome = yield from self._commit({**writes, "expect": (*(expect | conditions).items(),)})
+            if isinstance(outcome, TxnReply):
+                return outcome if outcome.replayed else outcome._replace(reads=before.reads)
             if not isinstance(outcome, TxnConflict):
-                return outcome._replace(reads=before.reads) if isinstance(outcome, TxnReply) else outcome
+                return outcome
+            current = outcome.current
+            if any(current[key].rev != rev for key, rev in conditions.items()):
+                return outcome
         return None
 
     def _touch(self) -> failover.Steps[Request, Outcome | None]:

@@ -103,3 +103,15 @@ def test_repeated_request_and_unknown_keyspace_change_nothing():
     for change in ({"keyspaces": "default"}, {"prefix": "text"}, {"epoch": "1"}):
         with pytest.raises(BadRequest):
             client.admin("record_restore", fields | change)
+
+
+@pytest.mark.parametrize("typed", [False, True])
+def test_undone_increment_does_not_report_its_old_sum(typed):
+    world = cluster("cp", 3, values={b"balance": b"100"}, typed=typed)
+    saved, client = SavedKeyspace(world), world.client()
+    assert client.incr("balance", 50, id="payment") == 150
+    saved.restore(confirm_deletions=len)
+    for name in world.members():
+        with pytest.raises(PossiblyUndone, match="new id"):
+            world.client(name).incr("balance", 50, id="payment")
+    assert [client.incr("balance", 50, id="again") for _ in range(2)] == [150, 150]

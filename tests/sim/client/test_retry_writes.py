@@ -11,7 +11,9 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.url import parse_url, split_options
 from kvbus.errors import BadRequest, ConfigError, Conflict, NoQuorum, Overloaded, RequestTimeout, TooLarge, Unsupported
 from kvbus.sim.client import SimClient
+from kvbus.wire import request_options
 from kvbus.wire.cbor import decode_map
+from tests.sim.node_requests import ask, refusal
 from tests.sim.worlds import settled_world
 
 KEYSPACES = {"keys": {}, "tags": {"placement": "tags"}, "typed": {"typed": True}}
@@ -122,6 +124,70 @@ def test_the_callers_id_is_never_retired(world, key):
     with pytest.raises(RequestTimeout):
         faulty.client.txn(expect={key: 0}, put={key: "mine"}, id="mine")
     assert not faulty.client.txn(put={key: "mine"}, id="mine").replayed
+
+
+@pytest.mark.parametrize("result_type", [None, str])
+def test_transact_that_has_committed_returns_its_result_after_a_lost_reply(world, key, result_type):
+    def book(t):
+        t.put(key, (t.get(key) or b"") + b"t")
+        return "done"
+
+    faulty = Faulty(world, "tags")
+    faulty.lose_reply()
+    results = [faulty.client.transact(book, id="payment", result_type=result_type) for _ in range(2)]
+    assert (results, faulty.other.get(key).value) == (["done", result_type and "done"], b"t")
+
+
+def test_own_receipt_returns_the_earlier_values_and_a_replay_the_current_ones(world, key):
+    faulty = Faulty(world, "tags")
+    swap = partial(faulty.client.txn, expect={key: faulty.other.put(key, "old").rev}, get=[key], put={key: "new"})
+    faulty.lose_reply()
+    first, second = swap(id="swap"), swap(id="swap")
+    assert [(each.replayed, each.reads[0].value) for each in (first, second)] == [(False, b"old"), (True, b"new")]
+    assert first.rev == second.rev
+    faulty.requests.clear()
+    with pytest.raises(TxnConflict):
+        swap(id="another")
+    assert sum("put" in request for request in faulty.requests) == 1
+
+
+def lose_reply_to_retirement(faulty):
+    def on_request(address, body):
+        if (request := decode_map(body)).get("retire") and not retirements:
+            retirements.append(request["id"])
+
+    retirements = []
+    faulty._shell.on_request = on_request
+    faulty._shell.loses_reply = lambda body: decode_map(body)["id"] in retirements
+    return retirements
+
+
+def test_own_retirement_is_no_replay(world, key):
+    faulty = Faulty(world, "keys")
+    retirements = lose_reply_to_retirement(faulty)
+    assert [faulty.client.txn(get=[key], id="id", retire=True).replayed for _ in range(2)] == [False, True]
+    assert retirements
+
+
+def test_lost_reply_to_a_retirement_does_not_report_a_refused_write_as_applied(world, key):
+    faulty = Faulty(world, "keys")
+    retirements = lose_reply_to_retirement(faulty)
+    faulty.hold_request(meanwhile={"op": "put", "key": key, "value": b"other"})
+    with pytest.raises(Conflict):
+        faulty.client.cas(key, "mine", rev=0)
+    assert retirements
+
+
+def test_node_that_knows_no_marks_still_applies_a_repeated_transaction_once(world, key, monkeypatch):
+    monkeypatch.setitem(request_options._FIELDS, "txn", request_options._FIELDS["txn"] - {"mark"})
+    faulty = Faulty(world, "keys")
+    faulty._shell.loses_reply = lambda body: decode_map(body).get("rev") and not decode_map(body).get("replayed")
+    assert faulty.client.txn(put={key: "mine"}, id="id").rev == faulty.other.get(key).rev
+
+
+@pytest.mark.parametrize("fields", [{"mark": b"m"}, *({"once": b"id", "mark": each} for each in (b"", "m", b"m" * 17))])
+def test_invalid_mark_is_refused(world, fields):
+    assert "mark must have 1 to 16 bytes" in refusal(ask(world, "n1", "txn", ks="keys", delete=[b"k"], **fields))[1]
 
 
 def test_increments_and_updates_count_once(world, key):

@@ -22,7 +22,7 @@ class Records(dict[bytes, bytes]):
 
     def count(self, index: int, once: bytes, time_ms: int) -> bytes:
         asked = Updates(0, 0, 1000, False, HEAD + b"k", [b"1"], [once])
-        change, (number,) = increments(asked, PendingRecords([], index, self.find), ReceiptKeys(64), time_ms)
+        change, (number,) = increments(asked, PendingRecords([], index, self.find), ReceiptKeys(64), time_ms, ())
         self.update(apply([change.encode()], index, self.find).records)
         assert isinstance(number, bytes)
         return number

@@ -43,6 +43,11 @@ def payload(kind, keys, second, third, number):
             0x2D,
             ("txn", [b"a", b"h"], [b"x", b"id"], [SEVEN, None], 0),
         ),
+        (
+            Txn(*COMMON, b"h", [b"a"], [b"x"], [None], b"id", b"mark"),
+            0x2D,
+            ("txn", [b"a", b"h"], [b"x", b"id"], [None, b"mark"], 0),
+        ),
     ],
 )
 def test_a_request_has_its_released_encoding(group_request, frame_kind, rows):

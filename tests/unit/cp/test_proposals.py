@@ -10,10 +10,11 @@ from kvbus.consensus.messages import AppendEntries
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.transaction import Transaction, Write
+from kvbus.core.typed.writes import INCREMENT
 from kvbus.errors import PossiblyUndone
 from kvbus_modes.cp.raft import entries
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
-from kvbus_modes.cp.requests.group_request import Load, Puts
+from kvbus_modes.cp.requests.group_request import Load, Puts, Updates
 from kvbus_modes.cp.requests.proposals import ProposalBuilder
 from kvbus_modes.cp.requests.transactions import build_request
 from tests.unit.consensus.stepped_replica import leader_with_commit
@@ -26,9 +27,9 @@ def puts(kind, key, value, ttl_ms=0):
     return Puts(KEYSPACE.space, 0, 1000, kind, [HEAD + key], [value], [None], ttl_ms)
 
 
-def txn(writes=None, reads=(), once=None, retires_id=False):
+def txn(writes=None, reads=(), once=None, retires_id=False, mark=None):
     writes = writes or {}
-    transaction = Transaction(sorted({*reads, *writes}), {}, writes, reads, once, retires_id)
+    transaction = Transaction(sorted({*reads, *writes}), {}, writes, reads, once, retires_id, mark=mark)
     return build_request(transaction, KEYSPACE, HEAD, 0, 1000)
 
 
@@ -37,7 +38,7 @@ class Leader:
 
     def __init__(self):
         self.replica, self.term = leader_with_commit()
-        limits = SimpleNamespace(transaction_bytes=1 << 20)
+        limits = SimpleNamespace(transaction_bytes=1 << 20, collection_bytes=1 << 20)
         receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
         self.topology = SimpleNamespace(restores={}, placements={})
         self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits)
@@ -181,3 +182,36 @@ def test_an_id_replays_unless_a_later_restore_has_selected_one_of_its_keys():
     assert statuses(early, other, late, late) == ["possibly_undone", "replayed", "committed", "replayed"]
     restores.append(RestoredKeys("default", b"a/2", 6))
     assert statuses(late) == ["possibly_undone"]
+
+
+def test_only_a_copy_with_the_mark_of_the_receipt_is_no_replay():
+    def results(once, *marks):
+        requests = [txn({b"a": Write(b"1")}, once=once, mark=mark) for mark in marks]
+        return [leader.propose(each)[0][-1] for each in requests]
+
+    leader = Leader()
+    committed, *repetitions = results(b"marked", b"own", b"own", b"other", None, b"own")
+    replayed = committed[0], [b"replayed"]
+    assert repetitions == [committed, replayed, replayed, committed]
+    assert [status for _, (status,) in results(b"plain", None, None, b"own")] == [b"committed", *[b"replayed"] * 2]
+    leader.topology.restores[KEYSPACE.space] = [RestoredKeys("default", b"a", 5)]
+    assert isinstance(results(b"marked", b"own")[0], PossiblyUndone)
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_an_increment_replays_unless_a_later_restore_has_selected_its_key(is_typed):
+    def undone(key, *ids):
+        operands = [INCREMENT * is_typed + b"1"] * len(ids)
+        (results,) = leader.propose(Updates(KEYSPACE.space, 0, 1000, is_typed, HEAD + key, operands, ids))
+        return [isinstance(each, PossiblyUndone) for each in results]
+
+    leader = Leader()
+    assert undone(b"a/1", b"early") + undone(b"b/1", b"other") == [False, False]
+    assert len(leader.records()) == 4, "a receipt needs no annex before the first restore"
+    restores = [RestoredKeys("default", b"c/", 4), RestoredKeys("default", b"a/", 5)]
+    leader.topology.restores[KEYSPACE.space] = restores
+    assert undone(b"a/1", b"early", b"late", b"late") == [True, False, False]
+    assert undone(b"a/1", b"late") + undone(b"b/1", b"other") == [False, False]
+    assert leader.records()[b"a/1"][0].endswith(b"2")
+    restores.append(RestoredKeys("default", b"a/1", 6))
+    assert undone(b"a/1", b"late") == [True]

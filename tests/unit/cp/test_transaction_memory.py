@@ -1,12 +1,11 @@
 """The memory that the leader needs to evaluate a transaction on many large values."""
 
 import tracemalloc
-from types import SimpleNamespace
 
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.transaction import Write
+from kvbus.core.transaction import Transaction, Write
 from kvbus.errors import TooLarge
 from kvbus_modes.cp.raft.entries import make_record
 from kvbus_modes.cp.requests.counters import PendingRecords
@@ -20,7 +19,7 @@ MAX_BYTES = 10 * len(VALUE)
 def delete_all(expected_revision, reads=(), max_bytes=MAX_BYTES):
     """Evaluate a transaction that checks and deletes every key. Return its writes and its results."""
     expected, writes = dict.fromkeys(KEYS, expected_revision), dict.fromkeys(KEYS, Write(None))
-    transaction = SimpleNamespace(keys=KEYS, expected=expected, writes=writes, reads=reads, once=None, retires_id=False)
+    transaction = Transaction(KEYS, expected, writes, reads, once=None)
     request = build_request(transaction, Keyspace(name="k"), b"", 0, 1000)
     records = PendingRecords([], INDEX, lambda keys: [make_record(REVISION, VALUE, 0) for _ in keys])
     return evaluate(request, records, None, INDEX, 0, max_bytes, None)

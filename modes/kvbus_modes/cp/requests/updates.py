@@ -3,13 +3,16 @@
 :mod:`.counters` explains why this is safe, and how an increment with an id is deduplicated.
 """
 
+from collections.abc import Sequence
+
+from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.typed.values import ABSENT, decode_value, encode_value
 from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt
 from kvbus_modes.cp.frames import OperationResult
 from kvbus_modes.cp.raft.entries import Change, expiry_of, read_record
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
-from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt
+from kvbus_modes.cp.requests.counters import PendingRecords, read_receipt, receipt_writes, undone_error
 from kvbus_modes.cp.requests.group_request import (
     Updates,
 )
@@ -22,6 +25,7 @@ def evaluate_updates(
     index: int,
     time_ms: int,
     max_bytes: int,
+    restores: Sequence[RestoredKeys],
 ) -> tuple[Change, list[OperationResult]]:
     """Return one entry for all updates of one key, which will have the log index ``index``, and the result of each.
 
@@ -50,8 +54,9 @@ def evaluate_updates(
     written: dict[bytes, bytes | None] = {}
     last: tuple[int, bytes] | None = None
     for write, candidates in zip(writes, receipts, strict=True):
-        if earlier := next((receipt_values[candidate] for candidate in candidates if receipt_values[candidate]), None):
-            results.append((0, earlier))
+        if found := next(filter(receipt_values.get, candidates), None):
+            undone = None if found in written else undone_error(key, found, pending_records, restores)
+            results.append(undone or (0, receipt_values[found]))
             continue
         existed = draft.exists
         try:
@@ -67,7 +72,8 @@ def evaluate_updates(
             last = len(results), result.encode()
         results.append((0, [result.encode()]))
         if candidates:
-            written[candidates[0]], receipt_values[candidates[0]] = result.encode(), [result.encode()]
+            written |= receipt_writes(candidates[0], result.encode(), restores)
+            receipt_values[candidates[0]] = [result.encode()]
     if last is not None or (record and not values):
         # An expired record is removed even if nothing changes, because the results have reported the key as absent.
         written[key] = encode_value(draft.typed_value()) if draft.exists else None
