@@ -80,6 +80,8 @@ class TurnLines:
         """Remove and return the turns whose deadline has passed, and let transactions pass a line that stands still."""
         if not self.waiting:
             return []
+        # An exception from a signal handler can keep a call from reporting the end of its turn.
+        self.leave([turn for turn in self._line_ids if turn.has_ended], now)
         overdue = [turn for turn in self.waiting if turn.deadline <= now]
         self.leave(overdue, now)
         for turn in [each for each in self.waiting if each.kind == "transact"]:

@@ -35,8 +35,7 @@ class Mirror[T](MirrorState[T]):
                 raise RuntimeError("the client is closed; open a new one")
             follower = Thread(target=self._follow, args=(changes,), name="kvbus-mirror", daemon=True)
             follower.start()
-            cleanup.callback(follower.join)
-            cleanup.callback(changes.close)
+            cleanup.callback(_stop, changes, follower)
             self._process, self._cleanup = os.getpid(), cleanup.pop_all()
         return self
 
@@ -52,3 +51,9 @@ class Mirror[T](MirrorState[T]):
             self._fail(error)
         else:
             self._on_watch_closed()
+
+
+def _stop(changes: Changes, follower: Thread) -> None:
+    """Wait for the thread only if the watch was closed, because a signal handler may raise before that."""
+    changes.close()
+    follower.join()
