@@ -33,7 +33,7 @@ tests:
             value: 1
       - { eval_time: 9m, expr: ALERTS }
 
-  - name: data is lost in one cluster until its volumes return, and writes may be lost in another
+  - name: data is lost in one of two clusters until the loss is accepted
     interval: 1m
     input_series:
       - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x20" }
@@ -42,7 +42,6 @@ tests:
       - { series: 'kvbus_lost_partitions{job="kv", instance="n1"}', values: "0 0 32x4 0x10" }
       - { series: 'kvbus_lost_partitions{job="kv", instance="n2"}', values: "0 0 0 32x3 0x10" }
       - { series: 'kvbus_lost_partitions{job="kv", instance="n1green"}', values: "0x20" }
-      - { series: 'kvbus_incomplete_partitions{job="kv", instance="n1green"}', values: "0 0 0 0 64x5 0x10" }
     promql_expr_test:
       - { eval_time: 1m, expr: ALERTS }
       - eval_time: 2m
@@ -50,12 +49,7 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="KvbusDataLost", alertstate="firing", severity="critical", job="kv", cluster="blue"}
             value: 1
-      - eval_time: 8m
-        expr: ALERTS{alertstate="firing"}
-        exp_samples:
-          - labels: ALERTS{alertname="KvbusWritesMayBeLost", alertstate="firing", severity="warning", job="kv", cluster="green"}
-            value: 1
-      - { eval_time: 11m, expr: ALERTS }
+      - { eval_time: 8m, expr: ALERTS }
 
   - name: a member dies and comes back
     interval: 1m

@@ -160,17 +160,8 @@ groups:
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} partitions of {{ $labels.cluster }} have lost all their replicas, or a majority of their CP replicas."
+          summary: "{{ $value }} partitions of {{ $labels.cluster }} have lost a majority of their replicas."
           runbook: docs/operations/runbooks.md#kvbusdatalost
-
-      - alert: KvbusWritesMayBeLost
-        expr: >-
-          max by (job, namespace, cluster) (kvbus_incomplete_partitions
-          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $value }} partitions of {{ $labels.cluster }} were rebuilt from a minority of their replicas, so they may lack acknowledged writes."
-          runbook: docs/operations/runbooks.md#kvbuswritesmaybelost
 
       - alert: KvbusNoLeader
         expr: >-

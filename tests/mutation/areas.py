@@ -98,6 +98,13 @@ AREAS = {
             *_in("sim/disks", "test_lost_data test_lost_data_in_moves"),
         ),
     ),
+    "lost_replies": Area(
+        files=_in("modes/kvbus_modes/ap", "coordinator/dispatch coordinator/replies replica/direct_reader"),
+        tests=(
+            *_in("sim/ap", "test_reads_of_lost_partitions test_quorums test_local_levels test_sloppy_quorum"),
+            "sim/client/test_direct_gets.py",
+        ),
+    ),
     "client": Area(
         files=(
             "kvbus/client/api/lease.py",

@@ -22,7 +22,12 @@ from tests.sim.worlds import settled_world
 INTACT, BEHIND, ROLLED_BACK, EMPTY, ABSENT = FATES = ("intact", "behind", "rolled_back", "empty", "absent")
 OWNERS, WITNESS = LAYOUTS = ("owners", "witness")
 RETURN, ACCEPT = ENDINGS = ("return", "accept")
-CASES = list(product(LAYOUTS, product(FATES, repeat=3), ENDINGS))
+SNAPSHOTS = "snapshots"
+"""The ending in which the operator mounts older images in place of the lost volumes."""
+CASES = [
+    *product(LAYOUTS, product(FATES, repeat=3), ENDINGS),
+    *product(LAYOUTS, product((BEHIND, EMPTY), repeat=3), [SNAPSHOTS]),
+]
 TRIMMED_WRITES = 140
 """The replicas trim their logs at least once during this many writes."""
 _SETTLE_SECONDS = 8
@@ -109,7 +114,7 @@ class Cluster:
 def run_case(layout, fates, ending):
     cluster = Cluster(layout)
     fate_of = dict(zip(cluster.members, fates, strict=True))
-    volumes = _apply_fates(cluster, fate_of)
+    volumes, images = _apply_fates(cluster, fate_of)
     has_served = _check_service(cluster, are_all_up=ABSENT not in fates)
     if not has_served and ABSENT not in fates:
         has_data = any(fate_of[name] != EMPTY for name in cluster.owners)
@@ -120,13 +125,15 @@ def run_case(layout, fates, ending):
     if ending == RETURN:
         _return_volumes(cluster, fate_of, volumes)
     else:
+        if ending == SNAPSHOTS:
+            _mount(cluster, fate_of, images)
         _accept(cluster, fate_of)
     await_ready(cluster.world)
     assert cluster.write(), "the cluster serves in the end"
 
 
 def _apply_fates(cluster, fate_of):
-    """Write, stop the group's members, and start them according to their fates. Return their latest volumes."""
+    """Write, stop the group's members, and start them according to their fates. Return new and old volumes."""
     world = cluster.world
     assert cluster.write(3)
     world.timeline.run(1)
@@ -149,7 +156,7 @@ def _apply_fates(cluster, fate_of):
         if fate != ABSENT:
             cluster.start_on(name, {ROLLED_BACK: images[name], EMPTY: MemoryDisk()}.get(fate, volumes[name]))
     cluster.run()
-    return volumes
+    return volumes, images
 
 
 def _check_service(cluster, *, are_all_up=True):
@@ -168,18 +175,26 @@ def _check_service(cluster, *, are_all_up=True):
 
 
 def _return_volumes(cluster, fate_of, volumes):
-    """Mount the latest volumes one at a time. The group recovers every write without a command."""
+    """Mount the latest volumes one at a time. The group then has every write, and a consent gives none up."""
     for name in [name for name, fate in fate_of.items() if fate == ABSENT]:
         cluster.start_on(name, volumes[name])
     if ABSENT in fate_of.values():
         cluster.run()
         _check_service(cluster)
+    _mount(cluster, fate_of, volumes)
+    cluster.accept_loss()
+    assert not any(map(cluster.is_diverged, fate_of)), "the group has continued without writes of a volume"
+    assert cluster.missing() == set()
+
+
+def _mount(cluster, fate_of, volumes):
+    """Replace the directories that have lost data, one at a time. No volume ends a loss."""
     for name in [name for name, fate in fate_of.items() if fate in (ROLLED_BACK, EMPTY)]:
+        was_lost = cluster.loss is not None
         cluster.start_on(name, volumes[name])
         cluster.run()
         assert not cluster.is_diverged(name), "the group has continued without writes of this volume"
-        _check_service(cluster)
-    assert cluster.missing() == set()
+        assert not (_check_service(cluster) and was_lost), "the loss has ended without a consent"
 
 
 def _accept(cluster, fate_of):

@@ -1,6 +1,7 @@
 """A simulated cluster with the commands of an operator, and a record of its acknowledged writes."""
 
-from itertools import count
+from functools import partial
+from itertools import count, groupby
 from random import Random
 
 from kvbus.config.data_centres import Sites
@@ -133,11 +134,23 @@ class OperatedCluster:
         served = [reply for reply in replies if not isinstance(reply, Exception)]
         return sum(not reply.values for reply in served), len(replies) - len(served)
 
-    def _replies(self, via, keyspace, method, keys):
+    def silently_absent(self):
+        """Return the acknowledged keys that a read reports as absent without ``degraded``."""
+        absent = []
+        for keyspace, written in self.written.items():
+            partition_of = partial(self.world.partition_of, keyspace)
+            # One degraded key would mark the whole call.
+            for _, keys in groupby(sorted(written, key=partition_of), partition_of):
+                replies = self._replies(None, keyspace, "get_many", list(keys), deadline_ms=200)
+                served = {key: reply for key, reply in replies.items() if not isinstance(reply, Exception)}
+                absent += [key for key, reply in served.items() if not (reply.values or reply.degraded)]
+        return absent
+
+    def _replies(self, via, keyspace, method, keys, deadline_ms=4000):
         if not keys:
             return {}
         try:
-            with self.world.client(via or self.up()[0], keyspace=keyspace, deadline_ms=4000) as client:
+            with self.world.client(via or self.up()[0], keyspace=keyspace, deadline_ms=deadline_ms) as client:
                 return dict(zip(keys, getattr(client, method)(keys), strict=True))
         except ClientError as error:
             return dict.fromkeys(keys, error)

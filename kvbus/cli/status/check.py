@@ -13,7 +13,7 @@ from kvbus.cli.options import (
     OutputOption,
 )
 from kvbus.cli.output import EXIT_ERROR, Output, print_json, print_stderr, report_errors, say
-from kvbus.cli.status.findings import access_warnings, disk_warnings, findings, loss_warnings, names, restart_warnings
+from kvbus.cli.status.findings import access_warnings, disk_warnings, findings, names, restart_warnings
 from kvbus.cli.status.ignored_modes import ignored_mode_warnings
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.survey import Survey, survey_cluster
@@ -31,9 +31,9 @@ def check(
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
     It reports lost data, members that are down, hung, suspect, flapping or slow or that cannot flush, links that are
     down, keyspaces that reject requests, missing replicas, and access rules that a member cannot read or that have
-    differed for ten minutes. It also warns on standard error if writes may be lost, a disk is filling up, a member is
-    restarted repeatedly, access rules differ, a node ignores a mode in its file, replicas of a partition share a host,
-    or the cluster has outgrown its Raft groups. A warning is not a failure.
+    differed for ten minutes. It also warns on standard error if a disk is filling up, a member is restarted repeatedly,
+    access rules differ, a node ignores a mode in its file, replicas of a partition share a host, or the cluster has
+    outgrown its Raft groups. A warning is not a failure.
     """
     with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)
@@ -54,7 +54,6 @@ def check(
         )
         say(f"ok: all {len(survey.members)} nodes of {survey.hello['cluster']} are up{replicas}")
     for warning in (
-        *loss_warnings(survey),
         *disk_warnings(survey),
         *quota_warnings(survey),
         *restart_warnings(survey),

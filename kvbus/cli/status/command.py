@@ -20,7 +20,6 @@ from kvbus.cli.status.findings import (
     clock_warnings,
     disk_warnings,
     findings,
-    loss_warnings,
     member_state,
     names,
     replica_set,
@@ -65,7 +64,7 @@ def status(
 
 def _draw_nodes(survey: Survey) -> None:
     up, total = sum(member_state(node, survey.reports[node.name]).is_up for node in survey.members), len(survey.members)
-    loss = f", but {survey.losses.summary}" if survey.losses.is_data_lost else ""
+    loss = f", but {ClusterLosses.of(survey).summary}" if survey.losses.is_data_lost else ""
     style = "bold green" if up == total and not loss else "bold red"
     print_styled(f"cluster {survey.hello['cluster']}: {up} of {total} nodes up{loss}\n", style)
     headings = [
@@ -121,7 +120,6 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
         yield f"{message}; kvbus ring shows which" if progress.moving else message, "yellow"
         yield "moved records are counted on their source node, up to twice, until a compaction", ""
     for warning in (
-        *loss_warnings(survey),
         *disk_warnings(survey),
         *quota_warnings(survey),
         *restart_warnings(survey),
@@ -196,7 +194,7 @@ def status_report(survey: Survey) -> dict[str, object]:
         },
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),
-        **({"losses": ClusterLosses.of(survey.hello, survey.topology).as_map()} if survey.losses.epoch else {}),
+        **({"losses": ClusterLosses.of(survey).as_map()} if survey.losses.epoch else {}),
     }
 
 

@@ -61,6 +61,9 @@ class NodeReport:
     epoch = _figure("topology_epoch")
     corrupt_tables = _count("engine_damaged_tables")
     lost_partitions = _count("lost_partitions")
+    has_data_again = _flag("has_data_again")
+    """Whether a node that a loss names now runs on another volume with data, which may be an older snapshot."""
+    awaits_loss_record = _flag("ap_awaits_loss_record")
     is_rolled_back = _flag("rolled_back")
     fsync_wait_seconds = _count("fsync_wait_seconds")
     """How long the fsync in flight has taken so far."""

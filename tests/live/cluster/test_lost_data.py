@@ -158,7 +158,9 @@ def test_every_acknowledged_write_is_read_once_the_volumes_are_back(incident):
         incident.start_without_volumes()
         incident.assert_loss_is_reported()
         incident.mount_volumes()
-        incident.wait_for_check(lambda done: "data is lost" not in done.stdout)
+        incident.wait_for_check(lambda done: f"have data again: {', '.join(incident.owners)} (" in done.stdout)
+        accepted = json.loads(run_on(incident.nodes, "accept-loss", "--yes", "-o", "json").stdout)
+        assert (accepted["members_with_data_again"], accepted["restore"]) == (incident.owners, None)
     incident.wait_for_check(lambda done: done.returncode == 0)
     for space in SPACES:
         assert incident.load.written[space]
@@ -184,7 +186,8 @@ def test_accepted_loss_is_refilled_from_the_backup_with_higher_fencing_tokens(in
     assert hint in run_kvbus("backups", incident.location).stderr
     assert hint in kvbus(nodes, "restore", incident.location, "--if-absent")
     placeholders = {"LOCATION": incident.location, "BACKUP": incident.first_backup}
-    kvbus(nodes, *(placeholders.get(word, word) for word in shlex.split(accepted["restore"])[1:]))
+    for command in accepted["restore"].split(" && "):
+        kvbus(nodes, *(placeholders.get(word, word) for word in shlex.split(command)[1:]))
     for space in SPACES:
         assert contents(nodes, space, b"key") == incident.filled[space]
     assert min(incident.tokens()) > max(tokens)

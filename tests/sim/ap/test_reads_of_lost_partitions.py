@@ -1,11 +1,13 @@
-"""Reads of an AP partition whose replicas are all lost are degraded for as long as the loss is on record."""
+"""Requests to an AP partition whose majority is lost are degraded or refused while the loss is on record."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from kvbus.backup import page_writer
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.topology.losses import Losses
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from tests.sim import watchers
@@ -41,42 +43,86 @@ def accept_loss(world, via):
     world.timeline.run(10)
 
 
-@pytest.mark.parametrize("settings", [{}, {"availability": "quorum"}, {"typed": True}], ids=str)
-def test_reads_are_degraded_with_any_quorum_until_the_loss_is_accepted(settings):
-    world = filled_world(placement="tags", **settings)
+def record_loss(world, key, names=None, kind="partitions"):
+    """Give the nodes a topology in which only the partition of ``key`` is lost."""
+    for name in names or world.names:
+        topology = world.processes[name].node.topology
+        after = topology.state.next()
+        losses = Losses(**{kind: frozenset({world.partition_of("default", key)})}, epoch=after.epoch)
+        topology.update(replace(after, losses=losses))
+
+
+def neighbour_of(world, key):
+    """Return a key of another partition that has the same owners."""
+    owners, partition = set(world.owners("default", key)), world.partition_of("default", key)
+    return next(
+        each
+        for each in KEYS
+        if set(world.owners("default", each)) == owners and world.partition_of("default", each) != partition
+    )
+
+
+def requests(client, key, **options):
+    return [
+        partial(client.get, key, **options),
+        partial(client.scan_page, key, **options),
+        partial(client.put, key, b"new", **options),
+        partial(client.delete, key, **options),
+    ]
+
+
+def assert_refused(request):
+    with pytest.raises(NoQuorum, match="kvbus accept-loss") as refusal:
+        request()
+    assert refusal.value.details["cause"] == "data_lost"
+
+
+def test_requests_are_degraded_or_refused_until_the_loss_is_accepted():
+    world = filled_world(placement="tags")
     lost, intact, survivor = lose_owners(world)
     for client in (world.client(survivor), world.client(world.owners("default", lost)[0]), world.client()):
-        for options in ({}, {}, {}, {"cl": "all"}, {"r": 1}):
+        # A client with routes tries direct gets after its first requests.
+        for _ in range(3):
             for key, expected in ((lost, ([], True)), (intact, ([b"old"], False))):
-                reply, page = client.get(key, **options), client.scan_page(key, **options)
+                reply, page = client.get(key), client.scan_page(key)
                 assert (reply.values, reply.degraded) == expected
                 assert page.degraded == expected[1]
-            assert client.get_many([intact, lost], **options)[1].degraded
+            assert client.get_many([intact, lost])[1].degraded
             world.timeline.run(0.5)
-    assert not client.put(lost, b"new").degraded
+        assert_refused(partial(client.get, lost, r=1))
+    assert client.put(lost, b"new").degraded
     reply, entries = client.get(lost), client.scan(with_values=True)
     assert (reply.values, reply.degraded) == ([b"new"], True)
     assert {entry.key: entry.values for entry in entries}[lost] == [b"new"]
     assert entries.degraded
     accept_loss(world, survivor)
-    assert not client.get(lost).degraded
+    assert not client.get(lost, cl="all").degraded
     assert not client.scan_page().degraded
 
 
-def test_partition_with_the_same_owners_is_not_degraded():
-    world = filled_world(placement="tags")
-    client, owners = world.client(), set(world.owners("default", KEYS[0]))
-    lost = world.partition_of("default", KEYS[0])
-    neighbour = next(
-        key
-        for key in KEYS
-        if set(world.owners("default", key)) == owners and world.partition_of("default", key) != lost
-    )
-    for process in world.processes.values():
-        state = process.node.topology.state
-        process.node.topology.state = replace(state, losses=replace(state.losses, partitions=frozenset({lost})))
-    for key in (KEYS[0], neighbour):
-        assert client.get(key).degraded == client.scan_page(key).degraded == (key == KEYS[0])
+@pytest.mark.parametrize(("kind", "typed"), [("partitions", False), ("weakened", False), ("weakened", True)])
+def test_only_the_requests_to_a_lost_partition_are_degraded(kind, typed):
+    world = filled_world(placement="tags", typed=typed)
+    record_loss(world, KEYS[0], kind=kind)
+    for name in world.names[::3]:
+        for key in (KEYS[0], neighbour_of(world, KEYS[0])):
+            replies = [request() for request in requests(world.client(name), key)]
+            assert [reply.degraded for reply in replies] == [key == KEYS[0]] * 4
+    assert sum(process.node.metrics.degraded_total for process in world.processes.values()) == 6
+
+
+@pytest.mark.parametrize(("settings", "options"), [({"availability": "quorum"}, {}), ({}, {"cl": "one"})], ids=str)
+def test_only_the_strict_requests_to_a_lost_partition_are_refused(settings, options):
+    world = filled_world(placement="tags", **settings)
+    lost, neighbour = KEYS[0], neighbour_of(world, KEYS[0])
+    record_loss(world, lost, kind="weakened")
+    for name in world.names[::3]:
+        client = world.client(name)
+        assert not any(request().degraded for request in requests(client, neighbour, **options))
+        for request in requests(client, lost, **options):
+            assert_refused(request)
+        replies = client.put_many({neighbour: b"", lost: b""}, raise_on_error=False, **options)
+        assert [isinstance(each, NoQuorum) for each in replies] == [False, True]
 
 
 def test_restore_of_missing_keys_names_the_command_that_it_waits_for(monkeypatch):

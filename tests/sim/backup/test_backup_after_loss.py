@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.backup.catalog import Catalog
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.cli.status.findings import findings, loss_warnings
+from kvbus.cli.status.findings import findings
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
@@ -55,7 +55,7 @@ def lose_owners(world):
     return lost, start_empty(world, names)
 
 
-def test_backup_is_degraded_until_the_disks_return():
+def test_backup_is_degraded_until_the_disks_return_and_the_loss_is_accepted():
     world = filled_cluster()
     good = take_backup(world)
     lost, disks = lose_owners(world)
@@ -82,6 +82,11 @@ def test_backup_is_degraded_until_the_disks_return():
         process = world.processes[name]
         world.timeline.run(60, until=lambda process=process: process.is_up and process.node.is_ready())
     world.timeline.run(10)
+    (finding,) = findings(survey_of(world))
+    assert f"these members have data again: {', '.join(sorted(disks))} (" in finding.message
+    assert take_backup(world).degraded
+    order(world, "n1", "accept_loss")
+    world.timeline.run(15)
     assert findings(survey_of(world)) == []
     manifest = take_backup(world)
     assert (manifest.degraded, manifest.keys) == ([], 2 * KEYS + len(interim))
@@ -128,10 +133,13 @@ def test_last_backup_from_before_a_rebuild_from_one_survivor_stays():
     good = take_backup(world, older := take_backup(world))
     start_empty(world, ["n1", "n3"])
     world.timeline.run(40)
-    survey = survey_of(world)
-    assert findings(survey)[0].message.startswith("data may be lost: all keys of bank")
-    assert loss_warnings(survey)[0].startswith("writes may be lost: all keys of default")
-    assert deleted_by(take_backup(world, good), older, good) == []
+    (finding,) = findings(survey_of(world))
+    assert finding.message.startswith("data may be lost: all keys of bank")
+    assert "and all keys of default (they are degraded" in finding.message
+    manifest = take_backup(world, good)
+    entry = manifest.keyspaces["default"]
+    assert (entry.is_degraded, entry.missing_partitions, entry.keys) == (True, (), KEYS)
+    assert deleted_by(manifest, older, good) == []
     order(world, "n1", "accept_loss")
     world.timeline.run(15)
     assert deleted_by(take_backup(world, good), older, good) == [older.name]

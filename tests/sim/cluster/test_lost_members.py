@@ -188,7 +188,7 @@ def test_source_of_a_moving_sole_replica_cannot_be_force_removed() -> None:
 
 def test_target_of_a_rebuilding_source_counts_only_after_syncing_with_all_owners(monkeypatch) -> None:
     # The target takes the replica over although an owner is down.
-    monkeypatch.setattr("kvbus.identity.loss_rules.may_take_over", lambda *arguments: True)
+    monkeypatch.setattr("kvbus.identity.loss_rules.PartitionEvidence.may_take_over", lambda *arguments: True)
     world = settled_world(5, seed=1, partitions=8)
     order(world, "n1", "weigh", name="n1", weight=1.001)
     end_moves(world)

@@ -56,7 +56,7 @@ def test_two_founders_wait_for_the_member_that_has_its_data(cluster):
 
 
 @pytest.mark.parametrize("gap_seconds", [0.5, 1, 1.5, 2, 3])
-def test_volumes_that_return_in_quick_succession_need_no_consent(cluster, gap_seconds):
+def test_volumes_that_return_in_quick_succession_bring_every_key_back(cluster, gap_seconds):
     cluster.stop("n1")
     volumes = cluster.start_empty("n2", "n3")
     cluster.world.start("n1")
@@ -67,4 +67,6 @@ def test_volumes_that_return_in_quick_succession_need_no_consent(cluster, gap_se
         cluster.mount(name, volume)
         cluster.run(gap_seconds)
     cluster.run(15)
+    assert not cluster.admin("accept_loss")
+    cluster.run(8)
     assert reads(cluster) == [(0, 0)] * 2

@@ -19,12 +19,14 @@ from tests.sim.lost_data_table import (
     OWNERS,
     RETURN,
     ROLLED_BACK,
+    SNAPSHOTS,
     TRIMMED_WRITES,
     WITNESS,
     Cluster,
     case_id,
     run_case,
 )
+from tests.sim.operated_cluster import OperatedCluster
 from tests.sim.rollback_matrix import await_ready
 from tests.sim.worlds import founding_disk, settled_world
 
@@ -51,6 +53,7 @@ def test_sample_of_the_table(case):
         ("only_ap", (EMPTY, EMPTY, EMPTY), "switch", RETURN),
         ("former_cp", (EMPTY, EMPTY, EMPTY), "join", RETURN),
         ("mixed", (EMPTY, EMPTY, EMPTY), "decommission", RETURN),
+        ("mixed", (EMPTY, EMPTY, EMPTY), "outage", SNAPSHOTS),
     ],
     ids=lost_data_commands.case_id,
 )
@@ -155,6 +158,7 @@ def test_loss_is_found_when_the_only_member_that_remembers_returns(ending):
         for name, volume in volumes.items():
             cluster.start_on(name, volume)
             cluster.run()
+        cluster.accept_loss()
         assert cluster.missing() == set()
     assert cluster.write()
 
@@ -404,7 +408,7 @@ def test_keyspace_that_reuses_a_name_repeats_no_revision_of_a_lost_group():
 # ── AP keyspaces ──
 
 
-def test_emptied_ap_partitions_serve_and_are_reported_until_all_volumes_are_back():
+def test_emptied_ap_partitions_serve_and_are_reported_even_when_all_volumes_are_back():
     world, owners, survivor, lost = two_copysets("ap")
     volumes = start_empty(world, owners)
     await_ready(world)
@@ -413,8 +417,10 @@ def test_emptied_ap_partitions_serve_and_are_reported_until_all_volumes_are_back
         assert sorted(world.name_of(node) for node in losses_of(world, survivor).emptied) == owners
         world.skip_directory_wait()
         world.roll_back(name, volume)
+        assert not world.processes[name].is_up or not world.processes[name].node.stats()["has_data_again"]
         world.timeline.run(8)
-    assert not losses_of(world, survivor).partitions
+        assert world.processes[name].node.stats()["has_data_again"]
+    assert losses_of(world, survivor).partitions
     assert read(world, survivor, KEYS) == [[b"kept"]] * len(KEYS)
 
 
@@ -492,6 +498,19 @@ def test_accepted_ap_loss_is_no_longer_reported():
     world.timeline.run(8)
     losses = losses_of(world, survivor)
     assert (losses.partitions, losses.epoch > 0) == (frozenset(), True)
+    assert "data_loss_ended" in {event for _, name, event, _ in world.trace.events if name == survivor}
+
+
+def test_two_disks_of_a_data_centre_are_a_loss_with_a_local_write_quorum():
+    cluster = OperatedCluster("east=3,west=3,north=witness", {"default": "ap"}, partitions=1)
+    cluster.await_ready()
+    assert not cluster.admin("keyspace", name="default", r="local_quorum", w="local_quorum")
+    east = [name for name, dc in cluster.world.dcs().items() if dc == "east"]
+    for names, is_lost in ((east[:1], False), (east[1:], True)):
+        cluster.start_empty(*names)
+        cluster.run(3)
+        cluster.await_ready()
+        assert cluster.report.is_data_lost is is_lost
 
 
 # ── no false alarms ──

@@ -45,13 +45,12 @@ def test_cluster_recovers_from_a_loss_during_a_rebalance(seed, ending):
     replies = world.client(survivor).get_many(KEYS, raise_on_error=False)
     assert {each.value for each in replies if not isinstance(each, NoQuorum)} <= {b"kept"}
     assert any(isinstance(each, NoQuorum) for each in replies) == bool(losses().groups_with(Outcome.LOST))
-    if ending == "accept":
-        world.change_members("admin.accept_loss", {}, via=survivor)
     for name in emptied if ending == "return" else ():
         if name in world.members():
             world.skip_directory_wait()
             world.roll_back(name, volumes[name])
             world.timeline.run(10)
+    world.change_members("admin.accept_loss", {}, via=survivor)
     world.timeline.poll(120, lambda: not (world.is_rebalancing() or losses().groups_with(Outcome.LOST)))
     world.timeline.run(5)
     assert not world.is_rebalancing()

@@ -11,6 +11,7 @@ from kvbus.core.topology.changes import (
     partitions_to_copy,
     transfer_ownership,
 )
+from kvbus.core.topology.losses import Losses
 from kvbus.core.types import NodeIndex
 from kvbus_modes.ap.replica.ownership import Ownership
 from tests.unit.core.members import member
@@ -116,3 +117,16 @@ def test_replica_that_loses_a_partition_again_does_not_count_for_the_epoch_in_wh
     topology.update(replace(grown().state, epoch=topology.epoch + 1))
     target.apply_topology()
     assert is_fenced(target, partition, topology.epoch - 1)
+
+
+def test_lost_partition_does_not_count_for_a_coordinator_that_lacks_the_record() -> None:
+    topology = grown()
+    node, before = Ownership(NodeIndex(0), topology), topology.epoch
+    topology.update(replace(topology.state.next(), losses=Losses(weakened=frozenset({3}), epoch=before + 1)))
+    topology.update(topology.state.next())
+    node.apply_topology()
+    assert [is_fenced(node, 3, before), is_fenced(node, 3, before + 1), is_fenced(node, 4, before)] == [
+        True,
+        False,
+        False,
+    ]

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from kvbus.cli.cluster import accept_loss
 from kvbus.cli.connection import node_views
 from kvbus.cli.main import app
-from kvbus.cli.status.findings import findings, loss_warnings
+from kvbus.cli.status.findings import findings
 from kvbus.cli.status.survey import NodeReport, Survey
 from kvbus.core.topology import Topology
 from kvbus.core.topology.loss_report import LossReport
@@ -30,6 +30,8 @@ LOST = Losses(
 )
 INCOMPLETE = Losses(groups={0: GroupLoss(Outcome.INCOMPLETE, 4, {0: "a", 1: "b"})}, epoch=4)
 MINORITY = Losses(groups={2: GroupLoss(Outcome.LOST, 4, {1: "b", 2: "c"}, position=(3, 200))}, epoch=4)
+AWAITING = {"ap_filling": 1, "ap_awaits_loss_record": 1}
+WEAKENED = Losses(weakened=frozenset({0, 5, 6, 7}), weakened_by={1: "b", 2: "c"}, epoch=4)
 ENDED = Losses(groups={0: GroupLoss(Outcome.RETURNED, 5, {0: "a"}), 2: GroupLoss(Outcome.ACCEPTED, 5, {})}, epoch=4)
 
 
@@ -41,20 +43,25 @@ def topology_with(losses, partitions=8):
     return topology
 
 
-def survey_with(losses, *, stats=None, silent=(), leaderless=(), partitions=8):
+def survey_with(losses, *, stats=None, silent=(), leaderless=(), partitions=8, again=(), refusal=None):
     topology = topology_with(losses, partitions)
     reply = topology.document(dict.fromkeys(range(3), "up"), dict.fromkeys(range(3), MemberHealth("up", ())), {})
     without_leader = {*topology.loss_report().refused, *leaderless}
     reply["leaders"] = [None if each in without_leader else 0 for each in range(partitions)]
     members, hello = node_views(reply, "tcp://n1:1"), {"cluster": "kv", "keyspaces": KEYSPACES}
-    reports = {name: NodeReport({"node": name}, reply, stats or {"answered_total": 0}, members) for name in NAMES}
+    reports = {
+        name: NodeReport(
+            {"node": name, **(refusal or {})}, reply, {"has_data_again": name in again, **(stats or {})}, members
+        )
+        for name in NAMES
+    }
     return Survey("n1", hello, reply, members, reports | dict.fromkeys(silent, NodeReport()))
 
 
 def test_a_cluster_without_a_loss_reports_none():
     survey = survey_with(NO_LOSSES)
     assert "losses" not in survey.topology
-    assert (findings(survey), loss_warnings(survey)) == ([], [])
+    assert findings(survey) == []
 
 
 def test_the_reply_lists_every_partition_of_a_lost_group():
@@ -69,9 +76,9 @@ def test_lost_data_is_one_finding_that_advises_the_volumes_first():
         "data",
         "kv",
         "data is lost: about 50% of the keys of bank, locks (requests for them are refused) and about 25% of the keys "
-        "of default (they can read as missing), because n2, n3 started without their data; restart these nodes one "
-        "at a time with their original volumes mounted, and wait until each is ready; only if the volumes are "
-        "permanently lost, run kvbus accept-loss (see docs/operations/recovery.md)",
+        "of default (they can read as missing), because n2, n3 started without their data; if their original "
+        "volumes still exist, restart these nodes one at a time with them mounted, and wait until each is ready; then "
+        "run kvbus accept-loss (see docs/operations/recovery.md)",
     )
 
 
@@ -93,30 +100,38 @@ def test_members_of_a_lost_group_are_not_said_to_recover_by_themselves():
     assert [each.name for each in findings(survey_with(LOST, stats={"cp_learners": 1}))] == ["kv", "n1"]
 
 
-def test_writes_that_may_be_lost_are_only_a_warning():
-    survey = survey_with(INCOMPLETE)
-    assert findings(survey) == []
-    assert loss_warnings(survey) == [
-        "writes may be lost: about 25% of the keys of bank, locks were rebuilt from a minority of their replicas, "
-        "because n1, n2 had lost their data; to dismiss this note, run kvbus accept-loss"
-    ]
+@pytest.mark.parametrize(
+    ("losses", "text", "count"),
+    [
+        (INCOMPLETE, "25% of the keys of bank, locks (they have continued from a minority", 2),
+        (WEAKENED, "50% of the keys of default (they are degraded", 4),
+    ],
+)
+def test_keys_that_are_served_from_a_minority_are_lost_data_too(losses, text, count):
+    survey = survey_with(losses)
+    (finding,) = findings(survey)
+    assert finding.message.startswith(f"data may be lost: about {text}")
+    assert survey.losses.stats() == {"lost_partitions": count, "incomplete_partitions": count}
 
 
-def test_ap_partitions_that_have_lost_a_majority_share_the_warning():
-    survey = survey_with(replace(INCOMPLETE, weakened=frozenset({0, 5, 6, 7}), weakened_by={2: "c"}))
-    assert findings(survey) == []
-    assert "bank, locks and about 50% of the keys of default were rebuilt" in loss_warnings(survey)[0]
-    assert "because n1, n2, n3 had lost" in loss_warnings(survey)[0]
-
-
-def test_the_warning_does_not_advise_accepting_another_loss():
-    (warning,) = loss_warnings(survey_with(replace(LOST, groups={**LOST.groups, **INCOMPLETE.groups})))
-    assert "accept-loss" not in warning
+def test_finding_follows_the_volumes_that_return():
+    losses = Losses(partitions=frozenset({2}), emptied={1: "b", 2: "c"}, epoch=4)
+    some, every = (findings(survey_with(losses, again=names))[0].message for names in (["n2"], ["n2", "n3"]))
+    assert some.startswith("data may be lost")
+    assert "have data again: n2 (" in some
+    assert "these do not: n3; if their original volumes still exist" in some
+    assert every.endswith(
+        "older snapshot); if these are the right volumes, run kvbus accept-loss, which keeps their data"
+    )
 
 
 def test_a_loss_that_has_ended_is_not_reported():
-    survey = survey_with(ENDED)
-    assert (findings(survey), loss_warnings(survey)) == ([], [])
+    assert findings(survey_with(ENDED)) == []
+
+
+def test_node_that_awaits_the_record_of_a_loss_is_not_said_to_be_copying():
+    messages = [each.message for each in findings(survey_with(NO_LOSSES, stats=AWAITING))]
+    assert [each.partition(",")[0] for each in messages] == [f"{name} answers no AP reads" for name in NAMES]
 
 
 @pytest.fixture
@@ -160,7 +175,7 @@ def test_groups_without_a_replica_still_need_a_restore_beside_the_others(run):
     losses = replace(MINORITY, groups={**MINORITY.groups, 6: LOST.groups[6]})
     result, _ = run(survey_with(losses), survey_with(ENDED))
     assert result.output.startswith("data is lost: about 25%")
-    assert "--if-absent --ks bank --ks locks\n" in result.output
+    assert "--if-absent --ks bank --ks locks --partitions 6-7\n" in result.output
 
 
 def test_accept_loss_needs_consent(run):
@@ -177,11 +192,13 @@ def test_accept_loss_sends_the_epoch_that_it_has_shown_and_waits_for_the_groups(
         "partitions": 8,
         "lost": {"bank": [2, 3, 6, 7], "locks": [2, 3, 6, 7], "default": [2, 5]},
         "members": ["n2", "n3"],
+        "members_with_data_again": [],
         "incomplete": {},
         "incomplete_members": [],
         "accepted": True,
         "done": True,
-        "restore": "kvbus restore LOCATION --at BACKUP --if-absent --ks bank --ks locks --ks default",
+        "restore": "kvbus restore LOCATION --at BACKUP --if-absent --ks bank --ks locks --partitions 2-3,6-7 && "
+        "kvbus restore LOCATION --at BACKUP --if-absent --ks default --partitions 2,5",
     }
 
 
@@ -211,7 +228,45 @@ def test_accept_loss_fails_if_the_node_has_found_a_newer_loss(run):
     assert "accepted" not in result.output
 
 
-def test_dismissing_the_warning_advises_no_restore(run):
-    result, requests = run(survey_with(INCOMPLETE), survey_with(ENDED))
+@pytest.mark.parametrize("losses", [INCOMPLETE, WEAKENED])
+def test_keys_that_have_a_replica_need_no_restore(run, losses):
+    result, requests = run(survey_with(losses), survey_with(ENDED))
     assert (result.exit_code, len(requests)) == (0, 1)
-    assert "restore" not in result.output
+    assert ("restore" in result.output, "latest writes" in result.output) == (False, True)
+
+
+def test_modes_that_have_lost_the_same_partitions_share_one_restore(run):
+    result, _ = run(survey_with(replace(LOST, partitions=frozenset({2, 3, 6, 7}))), survey_with(ENDED))
+    assert result.output.count("kvbus restore") == 1
+    assert "--ks bank --ks locks --ks default --partitions 2-3,6-7\n" in result.output
+
+
+@pytest.mark.parametrize(
+    ("again", "line"), [((), "no volume is known to be back on n3"), (["n3"], "these members have data again: n3 (")]
+)
+def test_accept_loss_lists_the_volumes_before_it_asks_and_advises_no_restore_over_them(run, again, line):
+    survey = survey_with(replace(LOST, groups={}), again=again)
+    assert line in run(survey, options=())[0].stdout
+    assert ("kvbus restore" in run(survey, survey_with(ENDED))[0].output) is not bool(again)
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        ({"refusal": {"not_accepted": "it waits for a member"}}, "it waits for a member"),
+        ({"refusal": {"adopting": "it waits for n4"}}, "it waits for n4"),
+        ({"stats": AWAITING}, "answers no AP reads"),
+        ({"stats": {"cp_learners": 1}, "leaderless": [0]}, "rejects reads and writes"),
+        ({"stats": {"cp_learners": 1, "ap_filling": 1}}, None),
+        ({"leaderless": [0]}, None),
+    ],
+)
+def test_accept_loss_denies_no_loss_while_requests_are_refused_for_lack_of_data(run, state, reason):
+    result, requests = run(survey_with(NO_LOSSES, **state))
+    assert (bool(result.exit_code), "no data is lost" in result.output, requests) == (bool(reason), not reason, [])
+    assert (reason or "") in result.stderr
+
+
+def test_accept_loss_is_not_done_while_a_further_loss_awaits_its_record(run):
+    result, _ = run(survey_with(WEAKENED), survey_with(ENDED, stats=AWAITING), options=("--yes", "--timeout", "0"))
+    assert (result.exit_code, "may not be on record yet" in result.stderr) == (1, True)

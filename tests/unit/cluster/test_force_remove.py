@@ -22,18 +22,26 @@ def without(nodes, document):
     return replace(document, entries=entries)
 
 
-def remove(removed, *, owners=3, gone=(), rebuilding=(), move=None, is_forced=False, has_ap=True):
-    """Remove members of a cluster whose first members own the only partition. Return the next document."""
+def remove(removed, *, owners=3, gone=(), rebuilding=(), move=None, is_forced=False, has_ap=True, dcs=None):
+    """Remove members of a cluster whose first members own the only partition. Return the next document.
+
+    ``dcs`` names each member's data centre, which can then acknowledge writes alone.
+    """
     topology = Topology.first(members=[member(f"n{i + 1}") for i in range(MEMBERS)], partitions=1, replicas=3)
     rows, moves = (tuple(range(owners)),), {0: move} if move else {}
     document = without(gone, replace(topology.state, epoch=EPOCH, grown=EPOCH - 1, owners=rows, goal=rows, moves=moves))
+    if dcs:
+        entries = zip(document.entries, dcs.ljust(MEMBERS, "z"), strict=True)
+        document = replace(
+            document, entries=tuple(replace(each, member=replace(each.member, dc=dc)) for each, dc in entries)
+        )
     links = Links(0, MEMBERS)
     for peer in range(1, MEMBERS):
         links.set(peer, True)
     removal = ForceRemoval(
         lambda before: with_consent(without(removed, before.next()), [0], []), topology, links, {},
         raft_mode=lambda document: None, has_leaderless_keyspaces=partial(bool, has_ap), is_forced=is_forced,
-        query_id=1, now=0.0, deadline=0.0,
+        has_local_writes=partial(bool, dcs), query_id=1, now=0.0, deadline=0.0,
     )  # fmt: skip
     for node in range(MEMBERS):
         removal.record_report(node, Report(EPOCH, node in rebuilding, {}), 0.0)
@@ -52,6 +60,10 @@ SAFE = [
     ({2}, {"move": REPLACING}),
     ({1}, {"move": ADDING}),
     ({1, 2}, {"has_ap": False}),
+    ({3, 4, 5}, {"owners": 6}),
+    ({2, 3}, {"owners": 6, "dcs": "aaabbb"}),
+    ({2}, {"dcs": "aab"}),
+    ({1}, {"owners": 5, "dcs": "baabb", "move": ADDING}),
 ]
 UNSAFE = [
     ({1, 2}, {}, "n1"),
@@ -65,6 +77,9 @@ UNSAFE = [
     ({1, 2}, {"move": ADDING}, "n1"),
     ({1, 3}, {"owners": 4, "move": ADDING}, "n1, n3"),
     ({1, 2}, {"gone": {0}}, "n1, n2, n3"),
+    ({3, 4}, {"owners": 6, "dcs": "aaabbb"}, "n1, n2, n3, n6"),
+    ({3}, {"owners": 6, "dcs": "aaabbb", "rebuilding": {4}}, "n5"),
+    ({1, 3}, {"owners": 7, "dcs": "aaaabbb", "move": ADDING}, "n1, n3, n5, n6, n7"),
 ]
 
 

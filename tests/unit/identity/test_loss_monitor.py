@@ -36,6 +36,7 @@ class Node:
         loss=None,
         size=3,
         restore=None,
+        w=2,
         **losses,
     ):
         """``restore`` is "copy" for a directory that knows that it is one, and "rollback" if a peer has noticed it."""
@@ -44,7 +45,7 @@ class Node:
         losses = Losses(groups={0: loss}, epoch=loss.epoch, **losses) if loss else Losses(**losses)
         self.topology.update(replace(self.topology.state, epoch=epoch, losses=losses))
         self.links, self.unmet, self.is_adopting, self._remains = SimpleNamespace(diverged_peers=0), 0, False, remains
-        keyspaces = {"default": Keyspace(name="default", mode=mode)}
+        keyspaces = {"default": Keyspace(name="default", mode=mode, w=w)}
         context = SimpleNamespace(
             me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=restore == "copy"
         )
@@ -219,7 +220,7 @@ def test_learner_of_a_recorded_loss_is_not_taken_for_a_new_replica(remains, outc
         (INTACT, {"consents": (ADOPTION,)}, False),
         (None, {"mode": "ap"}, False),
         (None, {"mode": "ap", "is_emptied": True}, True),
-        (None, {"mode": "ap", "emptied": {0: "earlier"}}, True),
+        (None, {"mode": "cp", "is_emptied": True}, False),
     ],
 )
 def test_node_asks_for_reports_while_a_loss_may_have_to_be_recorded_or_ended(remains, options, needs_reports):
@@ -301,6 +302,44 @@ def test_consent_is_given_again_only_if_the_latest_one_does_not_cover_the_loss(c
     assert (node.monitor.accept(None, node.topology.state) is not node.topology.state) is is_repeated
 
 
+@pytest.mark.parametrize("kind", ["partitions", "weakened"])
+def test_consent_ends_the_loss_of_an_ap_partition(kind):
+    node = Node(None, mode="ap", **{kind: frozenset({0})})
+    assert node.topology.lost_partitions == {0}
+    assert node.monitor.accept(None, node.topology.state).losses.lost_partitions == set()
+
+
+@pytest.mark.parametrize(
+    ("mode", "w", "expected"),
+    [
+        ("ap", "local_quorum", True),
+        ("ap", "local_one", True),
+        ("ap", "quorum", False),
+        ("ap", 1, False),
+        ("cp", "local_quorum", False),
+    ],
+)
+def test_only_a_local_w_of_an_ap_keyspace_lets_a_data_centre_acknowledge_writes(mode, w, expected):
+    assert Node(None, mode=mode, w=w).monitor.has_local_writes() is expected
+
+
+@pytest.mark.parametrize(
+    ("remains", "options", "expected"),
+    [
+        (None, {"emptied": {0: "interim/1"}}, True),
+        (None, {"weakened_by": {0: "interim/1"}}, True),
+        (None, {"emptied": {1: "interim/1"}}, False),
+        (None, {"emptied": {0: "d0/7"}, "weakened_by": {0: "interim/1"}}, False),
+        (None, {"emptied": {0: "interim/1"}, "restore": "rollback"}, False),
+        (INTACT._replace(last_index=1), {"loss": GroupLoss(Outcome.LOST, 4, {0: "interim/1"})}, True),
+        (NEW, {"loss": GroupLoss(Outcome.LOST, 4, {0: "interim/1"})}, False),
+        (NEW, {"emptied": {0: "interim/1"}}, True),
+    ],
+)
+def test_member_has_data_again_on_another_volume_that_has_been_rebuilt_and_is_not_empty(remains, options, expected):
+    assert Node(remains, **options).monitor.has_data_again() is expected
+
+
 def test_no_consent_is_given_without_a_loss():
     node = Node(INTACT)
     assert node.monitor.accept(None, node.topology.state) is node.topology.state
@@ -331,8 +370,9 @@ def test_adoption_that_is_complete_gives_no_further_consent():
 
 @pytest.mark.parametrize("step", ["prepare", "freeze", "commit", "cancel"])
 @pytest.mark.parametrize(("mode", "lost"), [("ap", {0}), ("ap", set()), ("cp", {0})])
-def test_switch_neither_begins_nor_commits_while_its_keyspace_reports_lost_keys_as_absent(step, mode, lost):
-    node = Node(None, mode=mode, partitions=frozenset(lost))
+@pytest.mark.parametrize("kind", ["partitions", "weakened"])
+def test_switch_neither_begins_nor_commits_while_its_keyspace_reports_lost_keys_as_absent(step, mode, lost, kind):
+    node = Node(None, mode=mode, **{kind: frozenset(lost)})
     source, target = Keyspace(name="default", mode=mode), Keyspace(name="default", mode="other", generation=1)
     before = node.topology.state
     prepared = switch.prepare(before, target, "run")
@@ -350,7 +390,9 @@ def test_switch_neither_begins_nor_commits_while_its_keyspace_reports_lost_keys_
         assert node.monitor.spare_volumes(lambda _: after, document) is after
 
 
-@pytest.mark.parametrize("losses", [{"emptied": {1: "d1"}}, {"loss": GroupLoss(Outcome.LOST, 3, {1: "d1"})}])
+@pytest.mark.parametrize(
+    "losses", [{"emptied": {1: "d1"}}, {"weakened_by": {1: "d1"}}, {"loss": GroupLoss(Outcome.LOST, 3, {1: "d1"})}]
+)
 def test_only_the_decommission_of_an_awaited_member_is_refused(losses):
     node = Node(None, **losses)
 

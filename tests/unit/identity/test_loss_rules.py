@@ -13,13 +13,10 @@ from kvbus.core.topology.losses import NO_LOSSES, Consent, GroupLoss, Losses, Ou
 from kvbus.identity.loss_rules import (
     DirectoryReport,
     GroupEvidence,
-    is_accounted_for,
-    may_take_over,
+    PartitionEvidence,
     record,
-    shows_loss,
     with_accepted_loss,
     with_consent,
-    with_emptied_partitions,
     with_unused_groups,
 )
 
@@ -116,23 +113,19 @@ def test_silent_member_counts_as_having_lost_its_entries(replicas, size, expecte
 
 
 @pytest.mark.parametrize(
-    ("replicas", "witnesses", "expected"),
+    ("replicas", "witnesses"),
     [
-        ([VOLUME, EMPTIED, EMPTIED], (), None),
-        ([VOLUME, ROLLED_BACK, EMPTIED], (), RETURNED),
-        ([VOLUME, VOLUME, EMPTIED, EMPTIED], (), None),
-        ([VOLUME, EMPTIED, witness(100)], [2], RETURNED),
-        ([VOLUME, EMPTIED, EMPTIED], [2], None),
-        ([ROLLED_BACK, EMPTIED, witness(100)], [2], None),
-        ([EMPTIED, witness(1), witness(1)], [1, 2], LOST),
+        ([VOLUME, EMPTIED, EMPTIED], ()),
+        ([VOLUME, VOLUME, VOLUME], ()),
+        ([VOLUME, INTACT, INTACT], ()),
+        ([VOLUME, VOLUME, witness(100)], [2]),
     ],
 )
-def test_lost_group_waits_for_a_majority_of_its_volumes(replicas, witnesses, expected):
-    assert outcome(replicas, recorded(LOST, "abc", position=(1, 1)), witnesses) is expected
-
-
-def test_image_that_was_outdated_at_the_loss_is_no_returned_volume():
-    assert outcome([VOLUME, ROLLED_BACK, EMPTIED], recorded(LOST, ["a", "v1", "v2"], position=(1, 1))) is None
+def test_no_volume_ends_the_loss_of_a_group_without_a_consent(replicas, witnesses):
+    losses = recorded(LOST, "abc", position=(1, 1))
+    assert outcome(replicas, losses, witnesses) is None
+    accepted = decide(replicas, replace(losses, consents=consent("v0", "v1", "v2")), witnesses)
+    assert (accepted.outcome, accepted.position) == (ACCEPTED, VOLUME.position)
 
 
 def test_data_that_emptied_owners_have_written_is_not_taken_for_the_original():
@@ -155,17 +148,6 @@ def test_replica_that_an_emptied_directory_has_rebuilt_has_the_original_data():
     assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).has_replica
 
 
-def test_minority_continues_with_one_further_volume():
-    losses = recorded(LOST, ["v0", "v1"], position=BEHIND.position)
-    assert outcome([EMPTIED, EMPTIED, BEHIND], losses) is None
-    assert outcome([EMPTIED, VOLUME, BEHIND], recorded(LOST, ["v0", "a"])) is RETURNED
-
-
-def test_directory_whose_id_has_changed_in_a_restart_is_no_returned_volume():
-    losses = recorded(LOST, ["v0/earlier", "v1/earlier"], position=BEHIND.position)
-    assert outcome([ROLLED_BACK, ROLLED_BACK, BEHIND], losses) is None
-
-
 def test_record_of_a_lost_group_follows_its_last_replica():
     without, with_replica = recorded(LOST, "abc"), recorded(LOST, "abc", position=VOLUME.position)
     assert decide([VOLUME, EMPTIED, EMPTIED], without) == with_replica.groups[0]
@@ -173,31 +155,10 @@ def test_record_of_a_lost_group_follows_its_last_replica():
     assert (loss.outcome, loss.epoch, loss.has_replica) == (LOST, EPOCH, False)
 
 
-@pytest.mark.parametrize(
-    ("replicas", "earlier", "directory_ids", "expected"),
-    [
-        ([VOLUME, VOLUME, BEHIND], RETURNED, ["v0", "interim"], RETURNED),
-        ([VOLUME, EMPTIED, BEHIND], RETURNED, ["v0", "interim"], RETURNED),
-        ([VOLUME, VOLUME, BEHIND], ACCEPTED, ["v0", "interim"], LOST),
-        ([EMPTIED, VOLUME, BEHIND], RETURNED, ["v0", "volume"], LOST),
-        ([ROLLED_BACK, EMPTIED, BEHIND], RETURNED, ["v0", "volume"], LOST),
-        ([VOLUME, VOLUME, INTACT], RETURNED, ["volume", "interim"], LOST),
-        ([VOLUME, VOLUME, VOLUME, INTACT], RETURNED, ["v0", "interim", "interim"], LOST),
-    ],
-    ids=["next volume", "next loss", "no return", "no data", "partial data", "both changed", "half changed"],
-)
-def test_group_that_has_just_returned_continues_if_a_majority_is_unchanged(replicas, earlier, directory_ids, expected):
-    assert outcome(replicas, recorded(earlier, directory_ids, position=VOLUME.position)) is expected
-
-
-def test_replica_that_is_receiving_a_snapshot_does_not_hold_the_returned_entries():
-    replicas = [RECEIVING_SNAPSHOT._replace(is_learner=True, has_lost=True), VOLUME, BEHIND]
-    assert outcome(replicas, recorded(RETURNED, ["v0", "volume"], position=VOLUME.position)) is LOST
-
-
-def test_consent_after_a_return_is_no_second_return():
-    losses = replace(recorded(RETURNED, ["v0", "interim"], position=VOLUME.position), consents=consent("v0", "v1"))
-    assert outcome([VOLUME, EMPTIED, BEHIND], losses) is ACCEPTED
+def test_group_that_an_earlier_version_has_continued_needs_a_consent_for_its_next_loss():
+    losses = decode_document(document(recorded(RETURNED, ["v0", "interim"], position=VOLUME.position)).encode()).losses
+    assert outcome([VOLUME, INTACT, BEHIND], losses) is None
+    assert outcome([VOLUME, VOLUME, BEHIND], losses) is LOST
 
 
 def test_decision_is_made_once_for_each_set_of_directories():
@@ -283,8 +244,8 @@ def test_decision_remembers_where_the_group_has_continued_before(replicas, earli
 
 def test_group_has_not_continued_from_the_decision_that_it_is_lost():
     returned = replica(200, has_lost=True, term=1000)
-    loss = decide([returned, returned, EMPTIED], recorded(LOST, "abc"))
-    assert (loss.outcome, loss.earlier) == (RETURNED, ())
+    loss = decide([returned, returned, EMPTIED], replace(recorded(LOST, "abc"), consents=consent("v0", "v1", "v2")))
+    assert (loss.outcome, loss.earlier) == (ACCEPTED, ())
 
 
 def test_group_without_keyspaces_waits_for_its_volumes_but_reports_no_missing_writes():
@@ -313,6 +274,18 @@ def directories(*states):
         for node, state in enumerate(states)
         if state != "silent"
     }
+
+
+def with_emptied_partitions(document, reports, by_dc=False):
+    return PartitionEvidence(document, reports, 0, by_dc).losses()
+
+
+def is_accounted_for(document, partition, node, reports, diverged, by_dc=False):
+    return PartitionEvidence(document, reports, diverged, by_dc).is_accounted_for(partition, node)
+
+
+def may_take_over(document, partition, target, reports, diverged):
+    return PartitionEvidence(document, reports, diverged, False).may_take_over(partition, target)
 
 
 def lost_partition(*directory_ids):
@@ -384,6 +357,35 @@ def test_moving_replica_is_lost_with_both_ends_and_a_removed_member_has_no_repli
     assert is_accounted_for(moving, 0, 0, reports, diverged=0) is not is_lost
 
 
+@pytest.mark.parametrize(
+    ("dcs", "emptied", "by_dc", "is_lost"),
+    [
+        ("aaabbb", {0, 1}, True, True),
+        ("aaabbb", {4, 5}, True, True),
+        ("aaabbb", {0, 1}, False, False),
+        ("aaabbb", {0, 3}, True, False),
+        ("aabb", {0}, True, False),
+        ("aabb", {0, 1}, True, True),
+        ("aab", {2}, True, False),
+        ("abc", {0, 1}, True, True),
+    ],
+)
+def test_majority_of_a_data_centre_with_several_replicas_counts_if_it_can_acknowledge_writes(
+    dcs, emptied, by_dc, is_lost
+):
+    first = document(size=len(dcs) + 1, owners=(tuple(range(len(dcs))),))
+    # The last member owns no replica.
+    entries = zip(first.entries, dcs + dcs[-1], strict=True)
+    sites = replace(first, entries=tuple(replace(each, member=replace(each.member, dc=dc)) for each, dc in entries))
+    reports = directories(*("emptied" if node in emptied else "intact" for node in range(len(dcs))))
+    assert with_emptied_partitions(sites, reports, by_dc).weakened == ({0} if is_lost else set())
+    assert is_accounted_for(sites, 0, min(emptied), reports, 0, by_dc) is not is_lost
+
+
+def test_partition_whose_owners_are_all_removed_has_no_directory_to_record():
+    assert with_emptied_partitions(document(removed=(0, 1)), directories(*["intact"] * 3)) == NO_LOSSES
+
+
 def test_record_of_one_partition_does_not_cover_another_one_of_the_same_directories():
     losses, reports = Losses(weakened=frozenset({1}), weakened_by={0: "v0", 1: "v1"}), directories(*["restored"] * 2)
     before = document(losses, owners=((0, 1), (0, 1)))
@@ -413,27 +415,14 @@ def test_consent_covers_an_emptied_partition():
 
 
 @pytest.mark.parametrize(
-    ("emptied", "other", "is_back"),
-    [
-        ("ab", "intact", True),
-        (["a", "v1"], "intact", False),
-        (["a", "v1/3"], "intact", False),
-        ("ab", "restored", False),
-        ("ab", "silent", False),
-    ],
+    "losses", [lost_partition("a", "b"), Losses(weakened=frozenset({0}), weakened_by={0: "a", 1: "b"}, epoch=1)]
 )
-def test_partition_is_lost_until_all_its_volumes_have_been_rebuilt(emptied, other, is_back):
-    losses = lost_partition(*emptied)
-    expected = Losses(epoch=1) if is_back else losses
-    assert with_emptied_partitions(document(losses), directories("intact", other)) == expected
-
-
-@pytest.mark.parametrize(("former_owner", "is_back"), [("intact", True), ("emptied", False), ("silent", False)])
-@pytest.mark.parametrize("new_owner", ["intact", "emptied"])
-def test_moved_partition_waits_for_the_volumes_of_its_earlier_owners(former_owner, new_owner, is_back):
-    losses = lost_partition("a", "v1" if former_owner == "emptied" else "b")
-    moved, reports = document(losses, owners=((0, 2),)), directories("intact", former_owner, new_owner)
-    assert with_emptied_partitions(moved, reports) == (Losses(epoch=1) if is_back else losses)
+def test_no_volume_ends_the_loss_of_a_partition_without_a_consent(losses):
+    assert with_emptied_partitions(document(losses), directories("intact", "intact")) == losses
+    assert (losses.lost_partitions, losses.awaited_members()) == ({0}, [0, 1])
+    for partition, expected in ((0, (set(), [])), (1, ({0}, [0, 1]))):
+        after = with_consent(document(losses), [partition], []).losses
+        assert (after.lost_partitions, after.awaited_members()) == expected
 
 
 def test_member_that_has_received_a_lost_partition_can_be_rebuilt():
@@ -441,26 +430,11 @@ def test_member_that_has_received_a_lost_partition_can_be_rebuilt():
     assert is_accounted_for(moved, 0, 2, directories("intact", "intact", "emptied"), diverged=0)
 
 
-def test_partition_with_its_owners_waits_for_no_other_volume():
-    losses = replace(lost_partition("a", "b", "v2"), partitions=frozenset({0, 1}))
-    after = with_emptied_partitions(
-        document(losses, owners=((0, 1), (1, 2))), directories("intact", "intact", "emptied")
-    )
-    assert (after.partitions, after.emptied) == ({1}, {1: "b", 2: "v2"})
-
-
-@pytest.mark.parametrize(("removed", "is_back"), [((1,), True), ((0, 1), False)])
-def test_loss_ends_without_the_volume_of_a_removed_member_but_not_without_any(removed, is_back):
-    moved = document(lost_partition("a", "b"), size=4, removed=removed, owners=((2, 3),))
-    after = with_emptied_partitions(moved, directories("intact", "silent", "intact", "intact"))
-    assert after.partitions == (set() if is_back else {0})
-
-
 @pytest.mark.parametrize(
     ("other", "is_shown"), [("emptied", True), ("intact", False), ("new", False), ("silent", False)]
 )
 def test_only_reports_of_lost_data_show_a_loss(other, is_shown):
-    assert shows_loss(document(), 0, directories("emptied", other)) is is_shown
+    assert PartitionEvidence(document(), directories("emptied", other), 0, False).shows_loss(0) is is_shown
 
 
 @pytest.mark.parametrize(
@@ -472,8 +446,6 @@ def test_only_reports_of_lost_data_show_a_loss(other, is_shown):
         (("intact", "emptied"), NO_LOSSES, True),
         (("emptied", "emptied"), NO_LOSSES, False),
         (("emptied", "emptied"), lost_partition("v0", "v1"), True),
-        (("intact", "intact"), lost_partition("v0", "v1", "v2"), False),
-        (("intact", "intact"), replace(lost_partition("v0", "v1", "v2"), partitions=frozenset({1})), True),
     ],
 )
 def test_replica_moves_only_if_that_hides_no_loss(states, losses, may_move):

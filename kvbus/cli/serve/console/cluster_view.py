@@ -8,7 +8,6 @@ from kvbus.cli.status.command import status_report
 from kvbus.cli.status.findings import (
     clock_warnings,
     findings,
-    loss_warnings,
     member_state,
     replica_set,
     restart_warnings,
@@ -55,7 +54,6 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "broken_links": [(name, other) for name, others in lost.items() for other in others],
         "findings": [
             *(each._asdict() for each in findings(survey)),
-            *({"about": "writes", "message": warning} for warning in loss_warnings(survey)),
             *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
             *({"about": "quota", "message": warning} for warning in quota_warnings(survey)),
             *({"about": "restarts", "message": warning} for warning in restart_warnings(survey)),
