@@ -28,7 +28,17 @@ class Break(Reason):
         return super().explains(row, before, now) and self.text in listed_breaks()
 
 
-REASONS = []
+class ContextBreak(Break):
+    """A break after which a result differs only in having a context."""
+
+    def explains(self, row, before, now):
+        return super().explains(row, before, now) and before.replace('"ctx": "NoneType"', '"ctx": "bytes"') == now
+
+
+REASONS = [
+    ContextBreak("", "", "", "A write with the context of a CP reply is conditional"),
+    Break(r"bank: collection\.page\(", r'\{"items"', "raises BadRequest", "A page of one hash tag must be sorted"),
+]
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
 

@@ -67,14 +67,14 @@ async def test_a_stored_result_does_not_depend_on_the_keys_with_the_placement_on
     assert await awaited.transact(create, id="a", result_type=str) == first
 
 
-def test_only_a_stored_result_survives_a_lost_reply(kvbus_cluster):
+def test_a_result_survives_a_lost_reply(kvbus_cluster):
     def pay(t):
         t.put("paid", "yes")
         kvbus_cluster.lose_next_reply()
         return 30
 
     with Client.from_url(f"{kvbus_cluster.url(keyspace='one')}&retry_writes=true") as client:
-        assert client.transact(pay, id="a") is None
+        assert client.transact(pay, id="a") == 30
         assert client.transact(pay, id="b", result_type=int) == 30
 
 
@@ -129,7 +129,7 @@ def test_a_collection_names_the_key_with_siblings_and_the_option_merge(kvbus_clu
     carts, ctx = client.collection("cart/", dict), client.put("cart/anna", "{}").ctx
     for value in ('{"beer":1}', '{"wine":1}'):
         client.put("cart/anna", value, ctx=ctx)
-    for call in (lambda: carts.get("anna"), lambda: carts.modify("anna", dict), lambda: list(carts.items())):
+    for call in (lambda: carts.get("anna"), lambda: list(carts.items())):
         with pytest.raises(Siblings) as raised:
             call()
         assert [part in str(raised.value) for part in ("'anna'", "merge=", "modify()")] == [True, True, False]

@@ -112,7 +112,13 @@ class Model:
             return
         expected = keys if method == "keys" else [(key, self.values[key]) for key in keys]
         limit = rng.randint(1, 6)
-        if method == "page":
+        if method == "page" and self.hash_tag and parts and not is_sorted:
+            try:
+                found, is_sorted = await self.pages(parts, limit, order), True
+            except BadRequest as error:
+                assert "placement" in str(error)  # noqa: PT017
+                return
+        elif method == "page":
             found = await self.pages(parts, limit, order)
         elif is_sorted and rng.random() < 0.5:
             found, expected = await self.call(method, parts, limit=limit, **order), expected[:limit]

@@ -1,6 +1,7 @@
 """``modify`` keeps the stored fields that its type does not know or that a hook hides, and every write is checked."""
 
 import json
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -8,11 +9,22 @@ from typing import Annotated, Literal, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, AliasPath, BaseModel, Field, RootModel, computed_field, model_validator
+from pydantic import (
+    AfterValidator,
+    AliasPath,
+    BaseModel,
+    Field,
+    PlainSerializer,
+    RootModel,
+    computed_field,
+    model_validator,
+)
 
 from kvbus import InvalidValue
 
-pytestmark = pytest.mark.kvbus(mode="sim", nodes=1)
+pytestmark = pytest.mark.kvbus(
+    mode="sim", nodes=1, keyspaces={"default": {"mode": "cp", "placement": "tags"}, "ap": {}}
+)
 SHIPPED = {"item": "tea", "history": ["created", "shipped"]}
 PAID = {"item": "milk", "history": ["created", "paid"]}
 ANNA, BEN = {"name": "Anna", "is_blocked": True}, {"name": "Ben", "age": 7}
@@ -157,14 +169,148 @@ def test_unknown_fields_follow_a_record_that_moves(client):
     assert result == {"a": stored["c"], "b": ANNA, "d": BEN}
 
 
+def by_name(people):
+    return sorted(people, key=lambda person: person.name)
+
+
+class Member(BaseModel, frozen=True):
+    """Loading changes its JSON, so that an item cannot be found by equality."""
+
+    name: str = Field(alias="Name")
+    level: int = 0
+
+
+LISTS = [
+    list[Person],
+    tuple[Person, ...],
+    Sequence[Person],
+    Iterable[Person],
+    frozenset[Person],
+    Annotated[list[Person], AfterValidator(by_name)],
+]
+CEM = {"name": "Cem"}
+
+
+@pytest.mark.parametrize("kind", LISTS, ids=str)
 @pytest.mark.parametrize(
-    "kind",
-    [list[Person], frozenset[Person], Annotated[list[Person], AfterValidator(lambda old: sorted(old, key=repr))]],
+    ("change", "expected"),
+    [
+        (lambda old: old, [ANNA, BEN]),
+        (lambda old: [*old, Person("Cem")], [ANNA, BEN, CEM]),
+        (lambda old: [Person("Al"), *old], [{"name": "Al"}, ANNA, BEN]),
+        (lambda old: old[1:], [BEN]),
+        (lambda old: [], []),
+    ],
 )
-def test_only_an_unchanged_list_keeps_its_unknown_fields(client, kind):
-    stored = {"a": [BEN, ANNA], "b": [BEN, ANNA]}
-    result = modified(client, dict[str, kind], stored, lambda old: old | {"b": type(old["b"])([Person("Ben")])})
-    assert result == {"a": [BEN, ANNA], "b": [{"name": "Ben"}]}
+def test_the_unknown_fields_of_an_item_follow_it(client, kind, change, expected):
+    result = modified(client, kind, [BEN, ANNA], lambda old: type(old)(change(by_name(old))))
+    assert sorted(result, key=lambda each: each["name"]) == expected
+
+
+@pytest.mark.parametrize("kind", LISTS, ids=str)
+@pytest.mark.parametrize("new", [Person("Anna"), Person("Anne")])
+def test_a_replaced_item_with_unknown_fields_is_refused(client, kind, new):
+    with pytest.raises(InvalidValue, match=r"'is_blocked'.*in place"):
+        modified(client, kind, [ANNA, BEN], lambda old: type(old)([new, by_name(old)[1], Person("Cem")]))
+    assert json.loads(client.get("v/a").value) == [ANNA, BEN]
+    assert len(modified(client, kind, [CEM, BEN], lambda old: type(old)([new, by_name(old)[0]]))) == 2
+
+
+def test_items_with_equal_known_fields_keep_their_own_fields(client):
+    stored = [BEN, BEN | {"age": 8}, BEN | {"age": 9}]
+    assert modified(client, list[Person], stored, lambda old: old[:0:-1]) == stored[:0:-1]
+
+
+@pytest.mark.parametrize("kind", [frozenset[Member], Annotated[list[Member], AfterValidator(by_name)]])
+def test_reordered_items_are_found_although_loading_has_changed_them(client, kind):
+    stored = [{"Name": name, "age": age} for age, name in enumerate("edcba")]
+    result = modified(client, kind, stored, lambda old: type(old)(by_name(old)[1:]))
+    assert {each["name"]: each["age"] for each in result} == {"b": 3, "c": 2, "d": 1, "e": 0}
+
+
+def test_an_item_can_be_changed_in_place_and_moved_to_another_list(client):
+    def move(old):
+        old["open"][1]["name"] = "Benno"
+        return {"open": old["open"][:1], "done": old["open"][1:]}
+
+    result = modified(client, dict[str, list[Row]], {"open": [ANNA, BEN]}, move)
+    assert result == {"open": [ANNA], "done": [BEN | {"name": "Benno"}]}
+    with pytest.raises(InvalidValue, match="'age'"):
+        modified(client, dict[str, list[Row]], {"open": [BEN]}, lambda old: {"done": deepcopy(old["open"])})
+
+
+def test_a_copy_of_an_unchanged_list_keeps_its_fields(client):
+    assert modified(client, list[list[Person]], [[BEN], [ANNA]], deepcopy) == [[BEN], [ANNA]]
+
+
+def test_a_record_that_is_replaced_inside_a_moved_item_gets_the_fields_of_its_own_predecessor(client):
+    stored = [{"owner": ANNA}, {"owner": BEN}]
+    result = modified(client, list[Account], stored, lambda old: [changed(old[1], owner=Person("Benno")), old[0]])
+    assert [each["owner"] for each in result] == [BEN | {"name": "Benno"}, ANNA]
+
+
+def test_a_removal_may_accompany_an_unrelated_new_item(client):
+    kind, stored = tuple[list[Person], list[Line]], [[ANNA], []]
+    assert modified(client, kind, stored, lambda _: ([], [Line(quantity=1)])) == [[], [{"quantity": 1}]]
+    with pytest.raises(InvalidValue, match="'is_blocked'"):
+        modified(client, list[Person | Line], [ANNA], lambda _: [Line(quantity=1)])
+
+
+def test_a_list_whose_items_cannot_be_matched_is_kept_whole_or_emptied(client):
+    kind = Annotated[list[Person], AfterValidator(lambda old: by_name(Person(each.name.lower()) for each in old))]
+    stored = {"a": [BEN, ANNA]}
+    assert modified(client, dict[str, kind], stored, lambda old: old | {"b": []}, exact=False) == stored | {"b": []}
+    assert modified(client, dict[str, kind], stored, lambda _: {"a": []}) == {"a": []}
+    for change in (lambda old: {"a": old["a"][1:]}, lambda old: {"b": old["a"]}):
+        with pytest.raises(InvalidValue, match="cannot be matched"):
+            modified(client, dict[str, kind], stored, change, exact=False)
+
+
+@pytest.mark.parametrize(("stored", "added"), [([BEN], [Person("Anna")]), ([BEN, ANNA], [])])
+def test_a_serializer_that_reorders_a_list_moves_no_field(client, stored, added):
+    kind = Annotated[list[Person], PlainSerializer(by_name, return_type=list[Person])]
+    with pytest.raises(InvalidValue, match="cannot be matched"):
+        modified(client, kind, stored, lambda old: old + added, exact=False)
+
+
+def test_a_merge_may_drop_duplicates_while_the_function_adds_an_item(kvbus_cluster):
+    client = kvbus_cluster.client(keyspace="ap")
+    for people in ([ANNA, BEN], [ANNA], [CEM]):
+        client.put("v/a", json.dumps(people, separators=(",", ":")), ctx=b"")
+    people = client.collection("v/", list[Person], merge=lambda lists: by_name(set().union(*lists)))
+    people.modify("a", lambda old: [*old, Person("Dan")])
+    assert json.loads(client.get("v/a").value) == [ANNA, BEN, CEM, {"name": "Dan"}]
+
+
+def test_modify_in_a_transaction_keeps_unknown_fields_and_the_ttl(client):
+    people = client.collection("v/", Person, hash_tag=True)
+    client.put("v/{a}", json.dumps(ANNA), ttl_ms=60_000)
+
+    def rename(t):
+        inside = people.within(t)
+        assert inside.modify("a", lambda old: Person(f"{old.name} 2")) == Person("Anna 2")
+        inside.modify("a", lambda old: Person(f"{old.name} 3"))
+        inside.modify(("a", 1), lambda old: old or Person("new"), ttl_ms=1000)
+        inside.modify(("a", 2), lambda old: old or Person("new"))
+
+    client.transact(rename)
+    assert json.loads(client.get("v/{a}").value) == ANNA | {"name": "Anna 2 3"}
+    ttls = [people.entry(key).ttl_ms for key in ("a", ("a", 1), ("a", 2))]
+    assert ttls == [pytest.approx(60_000, abs=500), pytest.approx(1000, abs=500), None]
+
+
+@pytest.mark.asyncio
+async def test_modify_in_an_asyncio_transaction_keeps_unknown_fields(kvbus_cluster):
+    client = kvbus_cluster.async_client()
+    people = client.collection("v/", Person, hash_tag=True)
+    await client.put("v/{a}", json.dumps(ANNA))
+
+    async def rename(t):
+        await people.within(t).modify("a", lambda _: Person("Anne"))
+        return await people.within(t).get_many(["a", ("a", 1)])
+
+    assert await client.transact(rename) == [Person("Anne"), None]
+    assert json.loads((await client.get("v/{a}")).value) == ANNA | {"name": "Anne"}
 
 
 def test_a_list_without_unknown_fields_is_written_in_the_current_form(client):
@@ -194,7 +340,8 @@ def test_a_value_that_cannot_be_dumped_can_be_repaired(client):
 
 
 @pytest.mark.parametrize(("chosen", "age"), [("Anna", 30), ("Ben", 7)])
-def test_the_unknown_fields_of_all_siblings_stay_and_the_chosen_sibling_wins(client, chosen, age):
+def test_the_unknown_fields_of_all_siblings_stay_and_the_chosen_sibling_wins(kvbus_cluster, chosen, age):
+    client = kvbus_cluster.client(keyspace="ap")
     for person in (ANNA | {"age": 30}, BEN):
         client.put("v/a", json.dumps(person), ctx=b"")
     people = client.collection("v/", Person, merge=lambda siblings: next(p for p in siblings if p.name == chosen))

@@ -8,13 +8,13 @@ import json
 import re
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import InitVar, dataclass, field
+from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import product
-from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import pydantic
@@ -40,7 +40,7 @@ from pydantic import (
     model_validator,
 )
 
-from kvbus import InvalidValue
+from kvbus import ConfigError, InvalidValue
 from kvbus.client.values.json_codec import JsonCodec
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -558,9 +558,51 @@ def test_any_exception_of_a_validator_makes_the_value_invalid(error):
             call()
 
 
-def test_an_undefined_type_is_not_blamed_on_the_value():
-    with pytest.raises(pydantic.PydanticUserError, match="not fully defined"):
-        JsonCodec(create_model("Parent", child=("Undefined", ...))).decode("a", b"{}")
+@pytest.mark.parametrize(
+    "define",
+    [
+        lambda: create_model("Parent", child=("Undefined", ...)),
+        lambda: make_dataclass("Parent", [("child", "list[Undefined]")]),
+    ],
+)
+def test_an_undefined_type_is_named_and_not_blamed_on_the_value(define):
+    codec = JsonCodec(define())
+    for call in (lambda: codec.decode("a", b"{}"), lambda: codec.encode("a", {})):
+        with pytest.raises(ConfigError, match="Parent refers to Undefined"):
+            call()
+
+
+@pytest.mark.parametrize(
+    "define",
+    [
+        lambda: make_dataclass("Pump", [("room", int, 0)]),
+        lambda: create_model("Pump", room=(int, 0)),
+        lambda: Enum("Pump", "OLD"),
+    ],
+    ids=["dataclass", "model", "enum"],
+)
+def test_a_class_that_was_defined_again_is_named_as_the_cause(define):
+    old, new = define(), define()
+    value = new.OLD if issubclass(new, Enum) else new()
+    holder = make_dataclass("Holder", [("pumps", dict[str, list[old]])])
+    for kind, refused in ((old, value), (holder, holder({"a": [value]}))):
+        with pytest.raises(InvalidValue, match="Pump was defined again") as refusal:
+            JsonCodec(kind).encode("a", refused)
+        assert "exact=False" not in str(refusal.value)
+
+
+def test_a_hook_runs_again_although_an_annotation_exists_only_for_type_checkers():
+    @dataclass
+    class Cart:
+        log: ClassVar[Logger]  # noqa: F821
+        price: int
+        tip: int = field(init=False, default=0)
+        total: int = field(init=False, default=0)
+
+        def __post_init__(self):
+            self.total = self.price + self.tip
+
+    assert JsonCodec(Cart).decode("a", b'{"price":10,"tip":2,"total":12}').total == 12
 
 
 def test_an_inexact_codec_stores_a_secret_as_asterisks():

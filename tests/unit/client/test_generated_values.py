@@ -11,6 +11,7 @@ from itertools import count
 from typing import Annotated, Literal
 
 import pydantic
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, PlainSerializer, SecretStr, model_validator
@@ -179,10 +180,10 @@ def of_newer_program(codec, value, rng):
 
 @settings(max_examples=150, deadline=None)
 @given(st.randoms(use_true_random=True))
-def test_modify_keeps_each_unknown_field_outside_a_changed_list(rng):
+def test_modify_keeps_each_unknown_field_or_refuses_the_copy_of_a_changed_list(rng):
     codec, _, make = generate(rng, lossy=False)
-    objects = []
-    value = codec.decode("a", of_newer_program(codec, make(), rng), objects)
+    value = codec.decode("a", stored := of_newer_program(codec, make(), rng))
+    objects = codec.find_unknown("a", [value], [stored])
     before = [*places(value, json.loads(codec.encode("a", value)))]
     texts = [(record, name) for record, _, _ in before for name, part in vars(record).items() if part in ("", "é", "a")]
     if texts:
@@ -190,12 +191,16 @@ def test_modify_keeps_each_unknown_field_outside_a_changed_list(rng):
         vars(record)[name] = "changed"
     value = rng.choice([copy, deepcopy, lambda same: same])(value)
 
-    expected = json.loads(stored := codec.encode("a", value))
+    expected = json.loads(codec.encode("a", value))
     after = [*places(value, expected)]
-    unchanged = [old[2][:1] == new[2][:1] for old, new in zip(before, after, strict=True)]
-    event(f"a list has changed: {not all(unchanged)}")
+    is_replaced = any(old[0] is not new[0] and old[2] != new[2] for old, new in zip(before, after, strict=True))
+    event(f"an item of a changed list is a copy: {is_replaced}")
+    if is_replaced:
+        with pytest.raises(InvalidValue, match="'newer'"):
+            codec.encode("a", value, objects)
+        return
     for number, (_, fields, _) in enumerate(after):
-        fields.update({"newer": number} if unchanged[number] else {})
-    result = codec.keep_unknown(value, stored, objects)
+        fields["newer"] = number
+    result = codec.encode("a", value, objects)
     assert json.loads(result) == expected
     assert codec.decode("a", result) == value
