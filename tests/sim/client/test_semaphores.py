@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
@@ -145,3 +145,63 @@ async def test_mistakes_are_refused_with_the_remedy(kvbus_cluster):
             with pytest.raises(error, match=remedy):
                 await call()
         assert not await client.exists("{a}/x")
+
+
+async def with_block(semaphore):
+    async with semaphore as permit:
+        yield permit
+        yield semaphore.is_held
+
+
+async def with_exit_stack(semaphore):
+    async with AsyncExitStack() as stack:
+        yield await stack.enter_async_context(semaphore)
+        yield semaphore.is_held
+
+
+@asynccontextmanager
+async def wrapped(semaphore):
+    async with semaphore as permit:
+        yield permit
+
+
+async def with_wrapper(semaphore):
+    async with wrapped(semaphore) as permit:
+        yield permit
+        yield permit.is_held
+
+
+@pytest.mark.parametrize("in_other_task", [False, True])
+@pytest.mark.parametrize("stream", [with_block, with_exit_stack, with_wrapper])
+async def test_generator_releases_and_checks_its_own_permit(kvbus_cluster, stream, in_other_task):
+    def step(generator):
+        return asyncio.ensure_future(anext(generator, None)) if in_other_task else anext(generator, None)
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        semaphore = client.semaphore("{job}slots", 3, ttl_ms=SHORT_TTL_MS)
+        first, second, third = (stream(semaphore) for _ in range(3))
+        kept, lost = await anext(first), await anext(second)
+        await client.delete(lost._lease.fence().key)
+        await lost.wait_lost()
+        latest = await anext(third)
+        assert await step(second) is False
+        with pytest.raises(LockLost):
+            await step(second)
+        assert (await step(first), await step(first), kept.is_held, latest.is_held) == (True, None, False, True)
+        await third.aclose()
+        assert [entry async for entry in client.scan("{job}slots")] == []
+
+
+async def test_block_does_not_release_the_permit_of_a_suspended_generator(kvbus_cluster):
+    async def enter(stack):
+        yield await stack.enter_async_context(semaphore)
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client:
+        semaphore = client.semaphore("{job}slots", 3, ttl_ms=SHORT_TTL_MS)
+        async with semaphore as outer:
+            streaming = await anext(stream := with_block(semaphore))
+            async with AsyncExitStack() as stack:
+                (inner,) = [permit async for permit in enter(stack)]
+            assert (outer.is_held, streaming.is_held, inner.is_held) == (True, True, False)
+        assert (outer.is_held, streaming.is_held) == (False, True)
+        await stream.aclose()
