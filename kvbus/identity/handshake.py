@@ -236,8 +236,9 @@ class Handshake:
         """Return this node's hello to ``member``."""
         known, seen = self.known_peers.get(member, KnownPeer("", 0)), self.rollbacks.peers.get(member)
         hello = replace(
-            self.local_hello, to=member, knows=known.node_id, knows_incarnation=known.incarnation, knows_position=seen
-        )
+            self.local_hello, to=member, knows=known.node_id, knows_incarnation=known.incarnation, knows_position=seen,
+            knows_position_at_ms=self.rollbacks.seen_at_ms.get(member, 0),
+        )  # fmt: skip
         return hello if len(hello.encode()) <= MAX_HELLO_BYTES else replace(hello, cluster_agreement="", keyspaces={})
 
     def offer(self) -> bytes:
@@ -537,7 +538,8 @@ class Handshake:
             seen = self.rollbacks.peers.get(hello.name)
             if seen is None or seen.start_id != position.start_id:
                 self.rollbacks.peers[hello.name], self.has_unsaved_state = position, True
-            self.rollbacks.record_report(position.start_id, position.lsn)
+            elif seen.lsn < position.lsn:
+                self.rollbacks.peers[hello.name] = position
         return None
 
     def _check_own_history(self, hello: Hello) -> None:
@@ -546,6 +548,7 @@ class Handshake:
         if seen is None or local.node_id not in (hello.knows, *hello.former_ids):
             return
         if not self.rollbacks.check(hello.name, seen):
+            self.rollbacks.date_rollback(seen, hello.knows_position_at_ms)
             self._begin_rebuild()
             if not local.copy_of or seen.incarnation >= local.incarnation:
                 self._restart_above(seen.incarnation)

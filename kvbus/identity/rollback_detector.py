@@ -24,7 +24,9 @@ class RollbackDetector:
         synced_lsn: Returns the newest LSN that survives a power failure.
         loss: The evidence of a loss whose rebuild has not finished.
         unchecked_since_ms: The time of the earliest start after which the node has not met all members, or 0. If the
-            node has gone back in time, it has done so before that start.
+            node has gone back in time, it has accepted no write between the rollback and that time.
+        unchecked_incarnation: The incarnation of that start.
+        seen_at_ms: The time at which each peer's position has last advanced, by name.
 
     Attributes:
         starts: The history. It begins again with each rebuild, because the rebuild repairs all earlier losses.
@@ -38,11 +40,14 @@ class RollbackDetector:
         synced_lsn: Callable[[], int] = int,
         loss: str = "",
         unchecked_since_ms: int = 0,
+        unchecked_incarnation: int = 0,
+        seen_at_ms: Mapping[str, int] | None = None,
     ) -> None:
         self.starts = tuple(starts)
         self.peers = dict(peers or {})
         self.loss = loss
-        self.unchecked_since_ms = unchecked_since_ms
+        self.unchecked_since_ms, self.unchecked_incarnation = unchecked_since_ms, unchecked_incarnation
+        self.seen_at_ms = dict(seen_at_ms or {})
         self._synced_lsn = synced_lsn
         # The peers whose latest position of this node is in the history.
         self._confirmed_by: set[str] = set()
@@ -64,6 +69,21 @@ class RollbackDetector:
             self._confirmed_by.add(peer)
         return not loss
 
+    def date_rollback(self, seen: Position, seen_at_ms: int) -> None:
+        """Move the unchecked period past the time at which a peer saw this node at the lost position ``seen``.
+
+        An image that was taken in an unchecked period contains the beginning of that period. All versions that it has
+        gained since then would otherwise count as written after the rollback, and deleted keys would return.
+        """
+        if not 0 < self.unchecked_since_ms < seen_at_ms:
+            return
+        if any(start.start_id == seen.start_id for start in self.starts):
+            first_after = seen.incarnation + 1
+        else:
+            # The starts after the rollback count on from the image, as the lost ones did.
+            first_after = min(seen.incarnation, self.starts[-1].incarnation)
+        self.unchecked_since_ms, self.unchecked_incarnation = seen_at_ms, max(self.unchecked_incarnation, first_after)
+
     def _find_loss(self, seen: Position) -> str:
         if not self.starts or seen.incarnation < self.starts[0].incarnation:
             return ""
@@ -82,8 +102,9 @@ class RollbackDetector:
         """Begin the history again with this process. Call this when a rebuild begins."""
         self.starts = self.starts[-1:]
 
-    def record_report(self, start_id: int, lsn: int) -> None:
+    def record_report(self, start_id: int, lsn: int, now_ms: int) -> None:
         """Advance the position of the peer that runs the start ``start_id``. Ignore a report of any other start."""
         for name, position in self.peers.items():
             if position.start_id == start_id and position.lsn < lsn:
                 self.peers[name] = position._replace(lsn=lsn)
+                self.seen_at_ms[name] = now_ms

@@ -57,6 +57,8 @@ class Hello:
     """The sender's current start and synced LSN."""
     knows_position: _Position | None = None
     """The latest position at which the sender has seen the receiver."""
+    knows_position_at_ms: _Unsigned = 0
+    """The Unix time at which the sender has last seen the receiver's position advance, or 0."""
     knows_incarnation: _Unsigned = 0
     """The highest incarnation that the sender has accepted under the receiver's name, or 0."""
     lineage: StrictStr = ""

@@ -213,10 +213,11 @@ class Losses:
     def record_rollback(self, name: str, *, had_met_all_members: bool) -> None:
         """Record that a node with a pending loss starts from an image. It dates the image by its clock.
 
-        ``had_met_all_members`` says whether the node had done so between its last start and the image.
+        ``had_met_all_members`` says whether the node had done so between its last start and the image. If not, the
+        node depends on the first member that notices the rollback, which must have seen it recently.
         """
         self._rolled_back_at[name] = self._world.timeline.now
-        if self._has_wrong_clocks or not had_met_all_members:
+        if self._has_wrong_clocks or not (had_met_all_members or self.have_caught_up(-inf, without=name)):
             self.ap_deletes_after = self._world.timeline.now
 
     def have_caught_up(self, since: float, *, without: str = "") -> bool:

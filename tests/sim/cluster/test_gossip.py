@@ -169,7 +169,7 @@ def rounds_until_all_know(nodes: int, seed: int) -> float:
             return
         for topic, frame in machines[i].run_round(topology, (1 << nodes) - 1):
             receiver = machines[topology.index[topic.decode()]]
-            time.at(time.now + rng.random() * 0.05, partial(receiver.receive, [frame]))
+            time.at(time.now + rng.random() * 0.05, partial(receiver.receive, [frame], 0))
         time.at(time.now + 1, partial(make_round, i))
 
     for i in range(nodes):

@@ -53,6 +53,37 @@ def test_rolled_back_node_keeps_its_own_new_writes_but_revives_no_deleted_key():
         assert client.get(b"kept", with_ttl=True).ttl_ms is not None
 
 
+@pytest.mark.parametrize("restarted", [(), ("n1", "n1"), ("n2", "n3")], ids=["nobody", "the node", "its peers"])
+def test_image_from_before_the_node_had_met_all_members_revives_no_deleted_key(restarted):
+    world = deleting_cluster()
+    world.kill("n3")
+    restart(world, "n1")
+    world.timeline.run(5)
+    world.client("n1").put_many(dict.fromkeys(KEYS, b"old"))
+    image = world.take_image("n1")
+    world.start("n3")
+    await_ready(world)
+    world.client("n2").delete_many(KEYS)
+    world.timeline.run(COLLECTION_SECONDS)
+    assert world.processes["n2"].metrics.collected_keys_total == len(KEYS)
+    if "n1" not in restarted:
+        world.partition("n1")
+    for name in restarted:
+        restart(world, name)
+        world.timeline.run(3)
+    world.partition("n1")
+    world.roll_back("n1", image)
+    world.timeline.run(3)
+    world.client("n1").put(b"alone", b"new")
+    world.timeline.run(6)
+    restart(world, "n1")
+    world.heal()
+    world.timeline.run(3)
+    await_ready(world)
+    replies = world.client("n2").get_many([b"alone", *KEYS], cl="all")
+    assert [reply.values for reply in replies] == [[b"new"]] + [[]] * len(KEYS)
+
+
 @pytest.mark.parametrize("hours", [(0, -48, 0), (48, 0, 0)], ids=["behind at a restart", "ahead at the rollback"])
 def test_rolled_back_node_keeps_its_own_new_writes_whatever_its_clock_shows(hours):
     world = deleting_cluster()

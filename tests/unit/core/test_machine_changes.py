@@ -130,6 +130,6 @@ def test_the_reports_of_former_members_are_forgotten():
     former = [Entry(member=member, is_gone=True) for member in nodes("d", 2)]
     topology.update(replace(topology.state.next(), entries=(*topology.state.entries, *former)))
     gossip = Gossip(me=0, incarnation=1, rng=Random(0), encode=lambda digest: b"", decode=lambda digest: digest)
-    gossip.receive(Digest(sender, [(1, 1)] * 5, 1 << 1) for sender in (3, 4))
+    gossip.receive((Digest(sender, [(1, 1)] * 5, 1 << 1) for sender in (3, 4)), 0)
     gossip.run_round(topology, topology.member_mask)
     assert [each.status for each in gossip.member_health(topology).values()] == ["up", "up", "up", "down", "down"]

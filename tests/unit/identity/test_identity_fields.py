@@ -27,7 +27,7 @@ EVERYTHING = NodeIdentity(
     placements={"a": "tags"}, is_secured=True, has_topology=True, is_topology_saved=True, file_settings={"a": "b"},
     starts=(Position(9, 1, 2),), peer_positions={"n2": Position(6, 3, 4)}, loss="loss", divergence="divergence",
     votes={1: HardState(2, 3)}, lineage="ab", has_met_founders=True, unchecked_since_ms=11, unchecked_incarnation=3,
-    first_epoch=12,
+    first_epoch=12, peers_seen_at_ms={"n2": 13},
 )  # fmt: skip
 
 
