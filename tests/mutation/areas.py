@@ -30,8 +30,8 @@ AREAS = {
     ),
     "cp": Area(
         files=(
-            *_in("modes/kvbus_modes/cp/requests", "direct_reader proposals read_index_reads transactions"),
-            "modes/kvbus_modes/cp/raft/entries.py",
+            *_in("modes/kvbus_modes/cp/requests", "conditions direct_reader proposals read_index_reads transactions"),
+            *_in("modes/kvbus_modes/cp/raft", "entries removals"),
             "kvbus/core/topology/restores.py",
         ),
         tests=(

@@ -271,6 +271,34 @@ def test_a_read_of_many_keys_gives_a_reply_that_redis_has_given_meanwhile(refere
             assert redis(*read) in possible, f"step {step}"
 
 
+def test_watches_at_two_gateways_fail_exactly_when_they_fail_in_redis(connect_to_redis):
+    cluster, random, outcomes = simulated_cluster(), Random(0), set()
+    with simulated_gateway(cluster) as one, simulated_gateway(cluster) as other:
+        watcher, writer = ((gateway.connect("typed"), connect_to_redis()) for gateway in (one, other))
+
+        def compare(connections, *commands):
+            ours, theirs = map(without_messages, (connections[0].pipeline(*commands), connections[1](*commands)))
+            assert ours == theirs, commands
+            return ours[-1]
+
+        for _ in range(100):
+            watched = random.sample("abc", random.randint(1, 2))
+            if random.random() < 0.6:
+                compare(writer, "DEL a b c")
+            were_missing = not compare(watcher, ("WATCH", *watched), ("EXISTS", *watched))
+            key = random.choice("abc")
+            create = random.choice([("SET", key, 1), ("SETNX", key, 1), ("INCR", key), ("MSETNX", key, 1)])
+            remove = random.choice([("DEL", key), ("GETDEL", key), ("RENAME", key, "elsewhere"), ("EXPIRE", key, 0)])
+            commands = random.choice([[create, remove], [create, remove], [create], [remove], [("GET", key)]])
+            for part in random.choice(
+                [[commands], [[each] for each in commands], [["MULTI", *commands, "EXEC"]], [[as_script(commands)]]]
+            ):
+                compare(writer, *part)
+            reply = compare(watcher, "MULTI", random.choice(["INCR result", "GET result", "PING"]), "EXEC")
+            outcomes.add((were_missing, reply is None))
+    assert len(outcomes) == 4
+
+
 @pytest.mark.long
 def test_every_command_of_redis_is_served_or_logged_as_refused(reference):
     names = {each[0].upper() for each in reference("COMMAND")[0]} - {*COMMANDS, *SESSION_COMMANDS}

@@ -1,11 +1,10 @@
-"""``WATCH`` on a missing key, which has the same revision again after it has been created and deleted."""
-
-import asyncio
+"""Changes that keep a key's revision: a missing key is created and deleted again, or a ``touch`` sets a TTL."""
 
 import pytest
 
-from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK
+from tests.sim.old_members import run_old_version
+from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.redis_replies import OK, Fails
 
 TRANSACTION = ("MULTI", "SET result 1", "EXEC")
 UNDECLARED_GET = ("EVAL", "return redis.call('get', 'k')", 0)
@@ -93,22 +92,11 @@ def test_exec_fails_if_only_a_conflict_has_shown_the_key(gateway, watcher, pytho
     assert is_aborted(watcher)
 
 
-def test_exec_fails_if_the_key_was_seen_before_the_reply_to_watch(gateway, python):
-    watcher, read, is_released = gateway.connect("typed"), gateway.client.get_many, asyncio.Event()
-
-    async def read_with_a_late_reply(*arguments, **options):
-        del gateway.client.get_many
-        replies = await read(*arguments, **options)
-        python.put("k", "1")
-        await is_released.wait()
-        return replies
-
-    gateway.client.get_many = read_with_a_late_reply
-    watcher.send(packed("WATCH k"))
-    watcher.wait(lambda: python.get("k"))
-    assert gateway.connect("typed")("GET k") == b"1"
-    is_released.set()
-    assert watcher.replies(1) == [OK]
+@pytest.mark.parametrize("call", ["get_many", "txn"])
+def test_exec_fails_if_the_key_was_created_before_the_reply_to_watch(gateway, python, call):
+    watcher = gateway.connect("typed")
+    gateway.client.after[call] = lambda: python.put("k", "1")
+    assert watcher.pipeline("WATCH k", "GET k") == [OK, b"1"]
     python.delete("k")
     assert is_aborted(watcher)
 
@@ -171,3 +159,63 @@ def test_later_watch_ignores_the_time_when_the_key_existed(gateway, watcher):
 def test_transaction_that_runs_again_is_not_aborted_by_its_own_write(gateway, watcher, python):
     gateway.client.before["txn"] = lambda: python.put("busy", "x")
     assert watcher.pipeline("MULTI", "SET k 1", "APPEND busy x", "EXEC", "GET k")[-2:] == [[OK, 2], b"1"]
+
+
+@pytest.mark.parametrize("commands", [[], ["GET j"], ["GET j", "GET k"], ["SET j 1"]], ids=str)
+@pytest.mark.parametrize("followers", [[], ["GET i"], ["SET i 1"]], ids=str)
+def test_every_exec_fails_if_only_another_client_has_used_the_key(watcher, python, commands, followers):
+    python.put("k", "1")
+    python.delete("k")
+    replies = watcher.pipeline("MULTI", *commands, "EXEC", *followers, "EXISTS j")
+    assert replies[len(commands) + 1 :] == [None, *(OK if each.startswith("SET") else None for each in followers), 0]
+
+
+def test_watch_asks_once_for_all_missing_keys_and_not_for_existing_ones(gateway):
+    redis = gateway.connect("typed")
+    assert redis.pipeline("SET a 1", "SET b 1") == [OK, OK]
+    gateway.client.calls.clear()
+    assert redis.pipeline("WATCH a b", "WATCH a c d e") == [OK, OK]
+    assert gateway.client.calls == ["get_many", "get_many", "txn"]
+
+
+def test_watch_of_missing_keys_with_different_tags_fails_at_exec(gateway):
+    replies = gateway.connect("tags").pipeline("WATCH {a}k {b}k", "MULTI", "EXEC")
+    assert replies == [OK, OK, Fails("^CROSSSLOT")]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("ttl_ms", [None, 5000])
+def test_exec_fails_after_a_touch_of_a_watched_key(gateway, python, ttl_ms, is_late):
+    watcher = gateway.connect("typed")
+    python.put("k", "1", ttl_ms=ttl_ms)
+    assert watcher("WATCH k") == OK
+    gateway.client.before["txn" if is_late else "get_many"] = lambda: python.touch("k", 90_000)
+    assert is_aborted(watcher)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("EVAL", "if redis.call('ttl', KEYS[1]) < 60 then redis.call('del', KEYS[1]) end", 1, "k"),
+        ("EXPIRE", "k", 60, "GT"),
+        ("RENAME", "k", "j"),
+    ],
+    ids=lambda command: command[0],
+)
+def test_command_that_depends_on_a_ttl_runs_again_after_a_touch(gateway, python, command):
+    redis = gateway.connect("typed")
+    python.put("k", "1", ttl_ms=30_000)
+    gateway.client.before["txn"] = lambda: python.touch("k", 900_000)
+    assert not isinstance(redis(*command), str)
+    assert max(redis.pipeline("TTL k", "TTL j")) == 900
+
+
+def test_only_the_watch_of_a_missing_key_fails_while_a_member_is_old(monkeypatch):
+    run_old_version(monkeypatch, "n3")
+    with simulated_gateway(simulated_cluster(3), node="n1") as gateway:
+        redis = gateway.connect("typed")
+        assert redis.pipeline("SET a 1 EX 90", "RENAME a b", "SETNX c 1", "DEL c") == [OK, OK, 1, 1]
+        assert redis("WATCH b") == OK
+        assert not is_aborted(redis)
+        replies = redis.pipeline("WATCH k", "MULTI", "EXEC")
+        assert replies == [Fails("not supported by n3; upgrade kvbus"), OK, Fails("^EXECABORT")]

@@ -1,5 +1,6 @@
 """A leader evaluates each write on the records that its log, including the writes before it, produces."""
 
+from collections import defaultdict
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from kvbus.core.typed.writes import INCREMENT
 from kvbus.errors import PossiblyUndone
 from kvbus_modes.cp.raft import entries
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
+from kvbus_modes.cp.raft.removals import RecentRemovals
 from kvbus_modes.cp.requests.group_request import Load, Puts, Updates
 from kvbus_modes.cp.requests.proposals import ProposalBuilder
 from kvbus_modes.cp.requests.transactions import build_request
@@ -41,7 +43,8 @@ class Leader:
         limits = SimpleNamespace(transaction_bytes=1 << 20, collection_bytes=1 << 20)
         receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
         self.topology = SimpleNamespace(restores={}, placements={})
-        self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits)
+        removals = defaultdict(RecentRemovals)
+        self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits, removals)
 
     def propose(self, *requests, time_ms=NOW_MS):
         """Propose requests that arrive together, and return the results that the leader has computed for them."""

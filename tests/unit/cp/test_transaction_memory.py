@@ -22,7 +22,7 @@ def delete_all(expected_revision, reads=(), max_bytes=MAX_BYTES):
     transaction = Transaction(KEYS, expected, writes, reads, once=None)
     request = build_request(transaction, Keyspace(name="k"), b"", 0, 1000)
     records = PendingRecords([], INDEX, lambda keys: [make_record(REVISION, VALUE, 0) for _ in keys])
-    return evaluate(request, records, None, INDEX, 0, max_bytes, None)
+    return evaluate(request, records, None, INDEX, 0, max_bytes, None, None)
 
 
 @pytest.mark.parametrize(

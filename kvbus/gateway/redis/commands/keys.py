@@ -65,7 +65,7 @@ def expire(view: View, arguments: list[bytes]) -> Reply:
     if flags:
         view.keyspace.require_cp(b" ".join([command.upper(), *sorted(flags)]).decode())
     new = ttl_ms(command, _UNITS[command.upper()], time, view.now_ms, lowest=MIN_INTEGER)
-    old = view.ttl_ms(key)
+    old = view.ttl_ms(key) if flags else None
     holds = {
         b"NX": old is None,
         b"XX": old is not None,
