@@ -40,11 +40,14 @@ def with_settings(target: Target, manifest: Manifest, survey: Survey, warn: Call
     """Return ``target`` with the settings that it gets in this cluster, and report how they differ from the backup's.
 
     Raises:
-        BadRequest: The operator has to choose the quorums of a missing keyspace.
+        BadRequest: The operator has to choose the quorums of a missing keyspace, or to give up its history.
     """
     name = target.name
     target = with_overlapping_quorums(target, manifest.replicas, survey.replicas)
     if target.backup.history_ms and survey.partitions == ALL_PARTITIONS:
+        if name not in survey.keyspaces:
+            command = f"kvbus keyspace add {name} {' '.join(option_words(creation_fields(target.backup)))}"
+            raise BadRequest(f"{TOO_MANY_PARTITIONS}; nothing was restored; to do without one, first run: {command}")
         warn(f"keyspace {name} gets no history, because {TOO_MANY_PARTITIONS}")
         target = target._replace(backup=replace(target.backup, history_ms=0))
     if name not in survey.keyspaces:

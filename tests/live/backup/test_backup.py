@@ -302,7 +302,7 @@ def test_expiry_follows_the_cluster_if_the_clock_of_the_command_is_wrong(single,
         assert 500_000 < client.get(b"i/session", keyspace="timed", with_ttl=True).ttl_ms <= 600_000
 
 
-def test_restore_that_cannot_set_a_history_reports_its_keys_and_fails(single, tmp_path):
+def test_restore_that_cannot_set_a_history_fails_until_the_operator_does_without(single, tmp_path):
     kvbus(single, "keyspace", "add", "events", "--mode", "cp", "--history-ms", 60_000)
     events = fill(single, "events", 3)
     kvbus(single, "backup", tmp_path / "backups", "--ks", "events")
@@ -310,6 +310,6 @@ def test_restore_that_cannot_set_a_history_reports_its_keys_and_fails(single, tm
     # A cluster with the maximum number of partitions cannot have a history.
     with local_cluster(tmp_path / "c", nodes=1, settings=partitions(65_536) + "raft_groups = 1\n") as cluster:
         output = kvbus(cluster, "restore", tmp_path / "backups", code=1)
-        assert "to set it, run: kvbus keyspace set events --history-ms 60000" in output
-        assert "events: 3 keys restored" in output
+        kvbus(cluster, *output.partition("first run: kvbus ")[2].split())
+        assert "events: 3 keys restored" in kvbus(cluster, "restore", tmp_path / "backups")
         assert contents(cluster, "events") == events

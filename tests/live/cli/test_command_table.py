@@ -55,15 +55,14 @@ ROWS = [
     Row("scan a/ --limit 5 --parts '[\"x\"]' --hash-tag", set()),
     Row("dump a/ --output {folder}/dump.jsonl", set()),
     Row("backup {folder}/other --keep 1", set()),
-    Row("restore {folder}/backups --prefix a/ --ks shop --overwrite", {"a/1", "a/2", "b/1", "set"}),
-    Row("restore {folder}/backups --prefix a/ --ks shop --exact --yes", {"a/1", "a/2", "b/1", "set"}),
+    Row("restore {folder}/backups --prefix a/ --ks shop --overwrite", {"a/1", "a/2"}),
+    Row("restore {folder}/backups --prefix a/ --ks shop --exact --yes", {"a/1", "a/2"}),
     Row("restore {folder}/backups --ks shop --exact", None),
     Row("restore {folder}/backups --exact --yes", None),
     Row("restore {folder}/backups --overwrite", None),
     Row("keyspace drop shop", None),
     Row("keyspace set shop --mode ap", None),
 ]
-"""A restore gives every key of its CP keyspace a new revision."""
 rows = pytest.mark.parametrize("row", ROWS, ids=lambda row: row.words)
 _ids = count()
 
@@ -190,9 +189,9 @@ def test_a_selection_that_matches_nothing_changes_nothing_and_says_so(shop, word
     assert (shop.client.topology()["epoch"], (shop.folder / "none.jsonl").exists()) == (epoch, False)
 
 
-def test_a_restore_keeps_the_revisions_of_a_keyspace_in_which_it_selects_nothing(shop):
-    _, changed = shop.changes(shop.words("restore {folder}/backups --prefix set --if-absent"))
-    assert {name for name, _ in changed} == {"shop"}
+def test_a_restore_in_place_that_writes_nothing_keeps_all_revisions(shop):
+    done, changed = shop.changes(shop.words("restore {folder}/backups --prefix set --if-absent"))
+    assert (done.exit_code, changed) == (0, set())
 
 
 def is_alone(client):
