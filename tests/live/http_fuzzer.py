@@ -27,7 +27,7 @@ _PARAMETERS = (
     b"prefix=fuzz/", b"limit=2", b"cursor=0001", b"with_values", b"start=a", b"end=%ff", b"reverse=1", b"initial=0",
 )  # fmt: skip
 _HEADERS = (
-    b'If-Match: "rev-3"', b'If-Match: "ctx-"', b'If-Match: "ctx-0101000000"', b"If-None-Match: *",
+    b'If-Match: "rev-3"', b"Kvbus-Context: ctx-", b"Kvbus-Context: ctx-0101000000", b"If-None-Match: *",
     b"Authorization: Bearer x", b"Origin: http://localhost", b"Sec-Fetch-Site: same-origin", b"Expect: 100-continue",
     b"Connection: close", b"Connection: upgrade\r\nUpgrade: websocket", b"Content-Length: 3", b"Host: [::1]:80",
 )  # fmt: skip

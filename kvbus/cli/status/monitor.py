@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from math import inf
 from time import monotonic, time
 from typing import Self, cast
 
@@ -13,6 +14,8 @@ from kvbus.errors import ClientError, Unsupported
 
 POLL_SECONDS = 1.0
 _START_SECONDS = 0.1
+_JOIN_SECONDS = 20.0
+"""A node becomes a member before it opens its ports. It may need this long to connect to all others."""
 
 
 class Monitor:
@@ -31,6 +34,7 @@ class Monitor:
         self._deadline_ms = deadline_ms
         self._newest = NodeReport(connection.hello, connection.topology, members=connection.members)
         self._reports: dict[str, NodeReport] = {}
+        self._joined_at = dict.fromkeys((node.name for node in connection.members), -inf)
         self._pollers: dict[str, tuple[Target, asyncio.Task[None]]] = {}
 
     async def __aenter__(self) -> Self:
@@ -51,6 +55,10 @@ class Monitor:
         """Return the latest replies of all members."""
         return combine_reports(str(self._newest.hello["node"]), self._newest, dict(self._reports))
 
+    def has_just_joined(self, name: str) -> bool:
+        """Return whether ``name`` has become a member so recently that it may still be starting."""
+        return monotonic() < self._joined_at.get(name, -inf) + _JOIN_SECONDS
+
     @property
     def targets(self) -> dict[str, Target]:
         """The connection details of each member."""
@@ -66,6 +74,7 @@ class Monitor:
                 del self._pollers[name], self.windows[name], self._reports[name]
                 self.accept_faults.discard(name)
         for name, target in targets.items():
+            self._joined_at.setdefault(name, monotonic())
             if name not in self._pollers:
                 self.windows[name], self._reports[name] = StatsWindow(), NodeReport()
                 self._pollers[name] = target, asyncio.create_task(self._poll(name, target))

@@ -1,4 +1,7 @@
-"""Conditional requests: the headers ``If-Match`` and ``If-None-Match``. Source: RFC 9110, section 13."""
+"""Conditional requests: the headers ``If-Match`` and ``If-None-Match``. Source: RFC 9110, section 13.
+
+An AP keyspace cannot refuse an outdated write, so its causal context has a header of its own that promises no check.
+"""
 
 import re
 from collections.abc import Mapping
@@ -12,11 +15,13 @@ _TAGS = matching(rf"\*|[ \t,]*{_TAG}(?:[ \t]*,[ \t,]*{_TAG})*[ \t,]*", "* or a l
 _ANY_TEXT = Kind(lambda text: text.decode("latin-1"), "text", {"type": "string"})
 
 IF_MATCH = Parameter(
-    "If-Match",
+    "If-Match", "header", _TAGS, "Write only if the key has one of these ETags, or with * if it exists (CP)."
+)
+CONTEXT = Parameter(
+    "Kvbus-Context",
     "header",
-    _TAGS,
-    "CP: write only if the key has one of these ETags, or with * if it exists. "
-    "AP: one ETag; replace only the versions that it covers.",
+    matching("ctx-(?:[0-9a-f]{2})*", "the Kvbus-Context of an earlier response", lambda text: bytes.fromhex(text[4:])),
+    "Replace only the versions that the response with this context has covered. Other versions become siblings (AP).",
 )
 IF_NONE_MATCH = Parameter(
     "If-None-Match",
@@ -28,6 +33,11 @@ READ_CONDITIONS = (
     Parameter(IF_MATCH.name, "header", _ANY_TEXT, "Respond with 412 unless the key has one of these ETags, or *."),
     Parameter(IF_NONE_MATCH.name, "header", _ANY_TEXT, "Respond with 304 if the key has one of these ETags, or *."),
 )
+
+
+def context_text(ctx: bytes) -> str:
+    """Return the value of ``Kvbus-Context``. It is never empty, because clients and proxies drop empty headers."""
+    return f"ctx-{ctx.hex()}"
 
 
 class Conditions(NamedTuple):

@@ -1,4 +1,4 @@
-"""The operations on one key. An entity tag carries a revision (CP) or a causal context (AP).
+"""The operations on one key. A write can name a revision (CP) or a causal context (AP).
 
 Source: docs/guides/gateway.md, "HTTP".
 """
@@ -14,7 +14,7 @@ from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.errors import BadRequest, Conflict, Overloaded, TooLarge, Unsupported
-from kvbus.gateway.http.conditions import IF_MATCH, IF_NONE_MATCH, READ_CONDITIONS, Conditions
+from kvbus.gateway.http.conditions import CONTEXT, IF_MATCH, IF_NONE_MATCH, READ_CONDITIONS, Conditions, context_text
 from kvbus.gateway.http.operation import (
     FLAG,
     NAME,
@@ -31,7 +31,7 @@ from kvbus.gateway.http.responses import Refused, json_content
 MAX_KEY_BYTES = 1024
 RAW = "application/octet-stream"
 JSON = "application/json"
-_OWN_TAG = re.compile(r'(?:W/)?"(?:rev-(?P<rev>[0-9]{1,19})|ctx-(?P<ctx>(?:[0-9a-f]{2})*))"')
+_OWN_TAG = re.compile(r'(?:W/)?"rev-(?P<rev>[0-9]{1,19})"')
 _DEFAULT_DEADLINE_MS = 5000
 _REPLICAS = integer(1, 255)
 
@@ -87,16 +87,22 @@ async def uses_contexts(call: Call) -> bool:
     return settings.get("conflicts") != "newest" and not settings.get("typed")
 
 
-def entity_tag(rev: int | None, ctx: bytes | None) -> str | None:
-    """Return the ETag of a version, or None if it has neither a revision nor a context."""
+def revision_tag(rev: int) -> str:
+    """Return the ETag of a revision."""
+    return f'"rev-{rev}"'
+
+
+def version_texts(rev: int | None, ctx: bytes | None) -> tuple[str | None, str | None]:
+    """Return the ETag and the ``Kvbus-Context`` of a version. A revision has only the former."""
     if rev is not None:
-        return f'"rev-{rev}"'
-    return None if ctx is None else f'"ctx-{ctx.hex()}"'
+        return revision_tag(rev), None
+    return (None, None) if ctx is None else (f'"{context_text(ctx)}"', context_text(ctx))
 
 
 async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_degraded: bool) -> dict[str, str]:
-    tag = entity_tag(rev, ctx if await uses_contexts(call) else None)
-    return ({"etag": tag} if tag else {}) | ({"kvbus-degraded": "true"} if is_degraded else {})
+    tag, context = version_texts(rev, ctx if await uses_contexts(call) else None)
+    headers = {"etag": tag, "kvbus-context": context, "kvbus-degraded": "true" if is_degraded else None}
+    return {name: value for name, value in headers.items() if value}
 
 
 async def _read(call: Call) -> GetReply:
@@ -157,18 +163,24 @@ async def _named_version(call: Call) -> _Version | None:
     keyspace = call.arguments["keyspace"]
     await checked_keyspace(call)
     if_match, if_none_match = Conditions.of(call.arguments)
-    if if_match is None and if_none_match is None:
+    ctx, has_conditions = call.arguments.get(CONTEXT.name), (if_match, if_none_match) != (None, None)
+    if ctx is None and not has_conditions:
         return _Version()
-    own = _OWN_TAG.fullmatch(if_match) if if_match and if_none_match is None else None
-    if own and own["ctx"] is not None:
-        if not await uses_contexts(call):
-            raise Unsupported(f"keyspace {keyspace} resolves concurrent writes itself; leave out If-Match")
-        return _Version(ctx=bytes.fromhex(own["ctx"]))
-    if (await call.user.capabilities(keyspace)).merges_writes:
-        raise Unsupported(f"keyspace {keyspace} is AP and cannot check a condition; use a CP keyspace")
+    is_ap = (await call.user.capabilities(keyspace)).merges_writes
+    keeps_siblings = is_ap and await uses_contexts(call)
+    if is_ap and has_conditions:
+        fix = "use a CP keyspace"
+        if keeps_siblings:
+            fix += f", or send back the header {CONTEXT.name} instead, which keeps concurrent writes as siblings"
+        raise Unsupported(f"keyspace {keyspace} is AP and cannot check a condition; {fix}")
+    if ctx is not None:
+        if not keeps_siblings:
+            fix = f"leave out {CONTEXT.name}" if is_ap else f"send the ETag as If-Match instead of {CONTEXT.name}"
+            raise Unsupported(f"keyspace {keyspace} keeps no siblings; {fix}")
+        return _Version(ctx=ctx)
     if quorums := [each.name for each in _WRITE_OPTIONS if each is not _DEADLINE and each.name in call.arguments]:
         raise Unsupported(f"a conditional write always needs a majority; leave out {quorums[0]}")
-    if own:
+    if own := _OWN_TAG.fullmatch(if_match) if if_match and if_none_match is None else None:
         return _Version(rev=int(own["rev"]))
     return _Version(rev=0) if (if_match, if_none_match) == (None, "*") else None
 
@@ -178,7 +190,7 @@ async def _matching_revision(call: Call) -> _Version:
     reply = await call.user.with_current_settings(partial(_read, call))
     if reply.rev is None:
         raise Unsupported(f"keyspace {call.arguments['keyspace']} has no revisions to compare; use a CP keyspace")
-    tag = entity_tag(reply.rev, None)
+    tag = revision_tag(reply.rev)
     if failed := Conditions.of(call.arguments).failed_header(tag, exists=_exists(reply)):
         raise _condition_failed(failed, tag)
     return _Version(rev=reply.rev)
@@ -219,14 +231,14 @@ async def _write(call: Call, value: bytes | None, version: _Version | None) -> R
             if version is None:
                 continue
             current = error.details.get("rev")
-            tag = entity_tag(current, None) if isinstance(current, int) else None
+            tag = revision_tag(current) if isinstance(current, int) else None
             raise Refused(412, error.code, error.message, {"etag": tag} if tag else None) from None
         return Response(status_code=204, headers=await _version_headers(call, reply.rev, reply.ctx, reply.degraded))
     raise Overloaded("other clients kept changing the key, and nothing was written; retry, or raise deadline_ms")
 
 
 _PATH = "/v1/kv/{keyspace}/{key}"
-_VERSION = ("ETag", "Kvbus-Degraded")
+_VERSION = ("ETag", CONTEXT.name, "Kvbus-Degraded")
 _WRITE_REPLIES = (
     Reply(204, "The write is acknowledged.", headers=_VERSION),
     Reply(412, "A condition does not hold. Nothing was written.", [JSON], "Error", ["ETag"]),
@@ -240,7 +252,7 @@ GET = Operation(
     (KEYSPACE, KEY, *READ_OPTIONS, *READ_CONDITIONS),
     (
         Reply(200, "The raw value, or a set or a map as JSON.", (RAW, JSON), "Content", (*_VERSION, "Kvbus-TTL-Ms")),
-        Reply(300, "The key has siblings. Merge them, and PUT with this ETag.", [JSON], "Content", _VERSION),
+        Reply(300, "The key has siblings. Merge them, and PUT with this context.", [JSON], "Content", _VERSION),
         Reply(304, "The key matches If-None-Match.", headers=(*_VERSION, "Kvbus-TTL-Ms")),
         Reply(404, "The key or the keyspace does not exist.", [JSON], "Error", _VERSION),
         Reply(412, "The key does not match If-Match.", [JSON], "Error", ["ETag"]),
@@ -252,7 +264,7 @@ PUT = Operation(
     _PATH,
     _put,
     "Write a key",
-    (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH),
+    (KEYSPACE, KEY, _TTL, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH, CONTEXT),
     (*_WRITE_REPLIES, Reply(415, "The body has a Content-Encoding.", [JSON], "Error")),
     has_body=True,
 )
@@ -262,7 +274,7 @@ DELETE = Operation(
     _PATH,
     _delete,
     "Delete a key",
-    (KEYSPACE, KEY, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH),
+    (KEYSPACE, KEY, *_WRITE_OPTIONS, IF_MATCH, IF_NONE_MATCH, CONTEXT),
     _WRITE_REPLIES,
 )
 INCR = Operation(

@@ -64,7 +64,8 @@ _SCHEMAS: Mapping[str, Schema] = {
     ),
 }
 _HEADERS = {
-    "ETag": "The key's revision (CP) or causal context (AP), for If-Match.",
+    "ETag": "The key's version, for conditional reads, and for conditional writes to a CP keyspace.",
+    "Kvbus-Context": "The causal context, for a write that replaces the versions in this response (AP).",
     "Kvbus-Degraded": "true if fewer replicas responded than the keyspace asks for.",
     "Kvbus-TTL-Ms": "The remaining TTL in milliseconds, if the value has one.",
 }

@@ -18,7 +18,7 @@ from kvbus.gateway.users import User
 Schema = Mapping[str, object]
 """A JSON Schema."""
 _INTEGER = re.compile(rb"-?[0-9]{1,20}")
-_CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+_CONDITIONS = ("If-Match", "If-None-Match", "If-Unmodified-Since", "Kvbus-Context")
 _FLAGS = {b"true": True, b"1": True, b"": True, b"false": False, b"0": False}
 _NO_CODING = frozenset({"", "identity", "none", "binary", "7bit", "8bit"})
 # Python's codecs for compression and for base64 have names that end in "_codec".

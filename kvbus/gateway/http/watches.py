@@ -12,7 +12,7 @@ from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.failures import Unreachable
 from kvbus.errors import ClientError, Overloaded
 from kvbus.gateway.http.app import MAX_HEAD_BYTES
-from kvbus.gateway.http.keys import KEYSPACE, entity_tag, uses_contexts
+from kvbus.gateway.http.keys import KEYSPACE, uses_contexts, version_texts
 from kvbus.gateway.http.listing import PREFIX
 from kvbus.gateway.http.operation import FLAG, Call, Operation, Parameter, Reply, byte_string
 from kvbus.gateway.http.responses import error_body, json_content
@@ -104,8 +104,9 @@ async def _events(changes: AsyncChanges, has_contexts: bool, *, has_id: bool, is
             if change.key is None:
                 yield event("synced", {})
                 continue
-            tag = entity_tag(change.rev, change.ctx if has_contexts else None)
-            yield event("change", {"key": bytes_for_json(change.key), **json_content(change), "etag": tag})
+            tag, context = version_texts(change.rev, change.ctx if has_contexts else None)
+            version = {"etag": tag, "context": context} if context else {"etag": tag}
+            yield event("change", {"key": bytes_for_json(change.key), **json_content(change), **version})
             # Neither step waits while changes are queued, so a long backlog would hold up all other clients.
             await asyncio.sleep(0)
     except ClientError as error:

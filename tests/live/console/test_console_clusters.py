@@ -2,10 +2,12 @@
 
 import re
 from contextlib import contextmanager
+from random import Random
 
 import pytest
 from playwright.sync_api import expect
 
+from kvbus import Client
 from kvbus.config.data_centres import Sites
 from kvbus.local.temporary import TemporaryCluster
 from kvbus.security.new_keys import add_client, make_cluster
@@ -13,6 +15,10 @@ from tests.live.console.browser import open_key, opened_console, press, served_c
 from tests.live.local_cluster import local_cluster, run_kvbus
 
 KEYSPACES = {"default": {}, "ledger": {"mode": "cp"}}
+RECORD_SUMMARIES = """() => {
+  window.summaries = [];
+  setInterval(() => summaries.push(document.querySelector("#summary").textContent), 50);
+}"""
 
 
 @contextmanager
@@ -53,6 +59,18 @@ def test_rebalancing_is_shown_and_a_draft_outlives_its_coordinator(browser, tmp_
             save(page, "draft")
             expect(page.locator("#key-facts")).not_to_contain_text("n4")
         assert client.get("moved", keyspace="ledger").value == b"draft"
+
+
+def test_joining_node_is_no_problem(browser, tmp_path):
+    with local_cluster(tmp_path / "kv", room=1) as cluster, Client(cluster.addresses, deadline_ms=30_000) as client:
+        client.put_many({b"%d" % number: Random(number).randbytes(1000) for number in range(20_000)}, cl="all")
+        with served_console("--dir", cluster.folder) as url, opened_console(browser, url) as page:
+            expect(page.locator("#summary")).to_have_text("Healthy")
+            page.evaluate(RECORD_SUMMARIES)
+            cluster.command("add")
+            expect(page.locator("#nodes")).to_contain_text("n4")
+            expect(page.locator("#rebalancing")).to_be_hidden()
+            assert set(page.evaluate("summaries")) == {"Healthy"}
 
 
 def test_two_data_centres_are_drawn_edited_and_split(browser, tmp_path):

@@ -83,14 +83,14 @@ def test_any_bytes_round_trip_and_python_sees_them(http, admin, keyspace, key):
     assert http("GET", path).failure == (404, "not_found")
 
 
-def test_concurrent_ap_writes_are_a_300_that_its_etag_resolves(http):
+def test_concurrent_ap_writes_are_a_300_that_its_context_resolves(http):
     path = "/v1/kv/default/siblings"
-    absent = http("GET", path).headers["ETag"]
+    absent = http("GET", path).headers["Kvbus-Context"]
     for value in (b"beer", b"\xff"):
-        assert http("PUT", f"{path}?w=3", value, if_match=absent).status == 204
+        assert http("PUT", f"{path}?w=3", value, kvbus_context=absent).status == 204
     both = http("GET", path)
     assert (both.status, sorted(both.json["values"], key=str)) == (300, ["beer", {"b64": "/w=="}])
-    http("PUT", path, b"merged", if_match=both.headers["ETag"])
+    http("PUT", path, b"merged", kvbus_context=both.headers["Kvbus-Context"])
     assert http("GET", path).body == b"merged"
 
 
@@ -133,9 +133,9 @@ def test_increment_with_an_id_is_applied_once(http):
     [
         ("PUT /v1/kv/default/no", {"if_none_match": "*"}, 422, "use a CP keyspace"),
         ("PUT /v1/kv/default/no", {"if_match": '"rev-1"'}, 422, "use a CP keyspace"),
-        ("PUT /v1/kv/cache/no", {"if_match": '"ctx-"'}, 422, "leave out If-Match"),
-        ("PUT /v1/kv/shop/no", {"if_match": '"ctx-"'}, 422, "leave out If-Match"),
-        ("PUT /v1/kv/ledger/no", {"if_match": '"ctx-"'}, 422, "ctx"),
+        ("PUT /v1/kv/cache/no", {"kvbus_context": "ctx-"}, 422, "leave out Kvbus-Context"),
+        ("PUT /v1/kv/shop/no", {"kvbus_context": "ctx-"}, 422, "leave out Kvbus-Context"),
+        ("PUT /v1/kv/ledger/no", {"kvbus_context": "ctx-"}, 422, "as If-Match"),
         ("PUT /v1/kv/ledger/no?w=2", {"if_none_match": "*"}, 422, "leave out w"),
         ("PUT /v1/kv/ledger/no", {"if_match": "rev-0"}, 400, "with its quotes"),
         ("PUT /v1/kv/ledger/no", {"if_match": "*"}, 412, "If-Match"),
@@ -297,7 +297,7 @@ def test_curl_example_prints_its_transcript(http):
 
 def test_node_example_merges_siblings(http):
     for value in (b'["tea"]', b'["jam"]'):
-        http("PUT", "/v1/kv/default/basket/anna?w=3", value, if_match='"ctx-"')
+        http("PUT", "/v1/kv/default/basket/anna?w=3", value, kvbus_context="ctx-")
     assert run("node", "--input-type=module", "-e", example("js", http)) == "beer, jam, tea"
     assert http("GET", "/v1/kv/default/basket/anna").status == 200
 

@@ -57,9 +57,10 @@ def nginx(folder, upstream_port, *, passes_host=True):
 def test_conditional_writes_and_watches_work(nodes, tmp_path):
     with http_gateway(nodes.addresses, hosts=[HOST]) as gateway, nginx(tmp_path, gateway.address.port) as http:
         path = "/v1/kv/default/a%2F..%2Fb"
-        tag = http("GET", path, host=HOST, accept_encoding="gzip").headers["ETag"]
-        assert tag.startswith("W/")
-        assert http("PUT", path, b"beer", host=HOST, if_match=tag).status == 204
+        read = http("GET", path, host=HOST, accept_encoding="gzip")
+        assert read.headers["ETag"].startswith("W/")
+        assert http("PUT", path, b"beer", host=HOST, kvbus_context=read.headers["Kvbus-Context"]).status == 204
+        assert http("GET", path, host=HOST, if_match=read.headers["ETag"]).status == 412
         with closing(http.open()) as connection:
             connection.request("GET", "/v1/watch/default?prefix=a/")
             with connection.getresponse() as events:

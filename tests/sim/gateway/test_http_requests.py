@@ -137,6 +137,25 @@ def test_ap_keyspace_checks_conditions_only_for_reads(http):
     assert http("GET", path).body == b"old"
 
 
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_ap_keyspace_refuses_its_own_etag_and_names_the_header_that_keeps_siblings(http, method):
+    path = "/v1/kv/default/k"
+    read = http("PUT", path, b"old").headers
+    http("PUT", path, b"newer")
+    body = b"outdated" * (method == "PUT")
+    refused = http(method, path, body, if_match=read["etag"])
+    assert (refused.status, b"Kvbus-Context" in refused.body) == (422, True)
+    assert http(method, path, body, kvbus_context=read["kvbus-context"]).status == 204
+    assert b"newer" in http("GET", path).body
+
+
+def test_context_is_refused_wherever_it_would_be_ignored(http):
+    assert "kvbus-context" not in http("PUT", KEY, b"1").headers
+    for method, path, status in (("PUT", KEY, 422), ("PUT", "/v1/kv/typed/k", 422), ("POST", "/v1/incr/one/k", 400)):
+        assert http(method, path, kvbus_context="ctx-").status == status
+    assert [http("PUT", "/v1/kv/default/k", kvbus_context=each).status for each in ("", "null")] == [400, 400]
+
+
 @pytest.mark.parametrize(
     ("method", "path", "headers", "status", "words"),
     [

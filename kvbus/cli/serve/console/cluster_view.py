@@ -7,8 +7,8 @@ from kvbus.cli.connection import moving_replicas
 from kvbus.cli.status.command import status_report
 from kvbus.cli.status.findings import (
     clock_warnings,
-    findings,
     member_state,
+    problems,
     replica_set,
     restart_warnings,
 )
@@ -31,6 +31,8 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
     leaving = [node.name for node in survey.members if node.is_leaving]
     groups = cast("Mapping[str, int]", survey.topology.get("raft_groups", {}))
     leaders = raft_leaders(survey)
+    owning = {names[index] for row in owners for index in row}
+    starting = [name for name in survey.reports if monitor.has_just_joined(name) and name not in owning]
     run = len(owners) // max(groups.values(), default=len(owners))
     return report | {
         "nodes": [
@@ -50,10 +52,11 @@ def cluster_view(monitor: Monitor) -> dict[str, object]:
         "owners": [[names[index] for index in row] for row in owners],
         "moves": [(partition, names[target]) for partition, _, target in moving_replicas(survey.topology)],
         "rebalancing": Progress.of(survey.topology).text(leaving, responding.values()),
+        "copied": sum(each.copied_replicas for each in responding.values()),
         "group_leaders": leaders[::run],
         "broken_links": [(name, other) for name, others in lost.items() for other in others],
         "findings": [
-            *(each._asdict() for each in findings(survey)),
+            *(each._asdict() for each in problems(survey) if each.name not in starting),
             *({"about": "clock", "message": warning} for warning in clock_warnings(survey)),
             *({"about": "quota", "message": warning} for warning in quota_warnings(survey)),
             *({"about": "restarts", "message": warning} for warning in restart_warnings(survey)),

@@ -39,7 +39,7 @@ _LIST_PATH = "/console/keys/{keyspace}"
 # A browser cannot put the keys "." and ".." into a path, so the console passes every key in the query string.
 _KEY_PATH = "/console/key/{keyspace}"
 _KEY = keys.KEY._replace(location="query")
-_TTL = Parameter("ttl_ms", "query", integer(1, 1 << 46), "The TTL in milliseconds.", is_required=True)
+_TTL = Parameter("ttl_ms", "query", integer(1, 1 << 46), "The TTL in milliseconds. Without it, the TTL is removed.")
 _REV = Parameter("rev", "query", integer(0, (1 << 64) - 1), "The revision that the key must have (CP).")
 _SIDES = Parameter("sides", "query", NAME, "The sides, as for kvbus partition.", is_required=True)
 
@@ -100,7 +100,7 @@ class _Console:
         client, key = call.user.client, call.arguments["key"]
         degraded_before = client.degraded_writes
         try:
-            touched = await client.touch(key, call.arguments["ttl_ms"], **call.options(_REV))
+            touched = await client.touch(key, call.arguments.get("ttl_ms"), **call.options(_REV))
         except Siblings:
             touched = False
         return JSONResponse({"touched": touched, "degraded": client.degraded_writes > degraded_before})

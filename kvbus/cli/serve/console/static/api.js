@@ -22,14 +22,15 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a request. `query` maps names to strings or bytes, and `node` names the coordinator. */
-export async function request(method, path, { query = {}, node, etag, body } = {}) {
+/** Sends a request. `query` maps names to strings or bytes, `node` names the coordinator, and `version` is the read that a write replaces. */
+export async function request(method, path, { query = {}, node, version, body } = {}) {
   const pairs = Object.entries(query)
     .filter(([, value]) => value != null)
     .map(([name, value]) => `${name}=${percentEncoded(value instanceof Uint8Array ? value : fromText(value))}`);
   const headers = { Authorization: `Bearer ${sessionStorage.getItem("token") ?? ""}` };
   if (node) headers["Kvbus-Node"] = node;
-  if (etag) headers["If-Match"] = etag;
+  if (version?.context) headers["Kvbus-Context"] = version.context;
+  else if (version?.etag) headers["If-Match"] = version.etag;
   let response, content;
   try {
     response = await fetch(`${path}?${pairs.join("&")}`, { method, headers, body, signal: AbortSignal.timeout(TIMEOUT_MS) });

@@ -7,8 +7,9 @@ import { colour, dataCentres, drawRing, ringCaption } from "./ring.js";
 const SAMPLES = 60;
 const MOST_FINDINGS = 4;
 const samples = [];
-/** The most replicas that were waiting to move during the current rebalancing. */
+/** The most replicas that were waiting to move during the current rebalancing, and the most that were copied or moved. */
 let mostMoving = 0;
+let mostDone = 0;
 
 export const isSerious = (finding) => ["data", "member", "keyspace"].includes(finding.about);
 
@@ -22,6 +23,8 @@ export function record(cluster) {
   });
   if (samples.length > SAMPLES) samples.shift();
   mostMoving = cluster.rebalancing ? Math.max(mostMoving, cluster.moving) : 0;
+  // The nodes stop counting a copy shortly before the topology shows its move as finished.
+  mostDone = cluster.rebalancing ? Math.max(mostDone, mostMoving - cluster.moving + cluster.copied) : 0;
 }
 
 function sparkline(name) {
@@ -117,6 +120,6 @@ export function show(cluster) {
   byId("rebalancing").hidden = !cluster.rebalancing;
   render(byId("rebalancing"),
     html("h2", {}, "Rebalancing"),
-    html("progress", { max: mostMoving, value: mostMoving > 0 && mostMoving - cluster.moving, "aria-label": "Replicas moved" }),
+    html("progress", { max: mostMoving, value: mostMoving > 0 && mostDone, "aria-label": "Replicas moved" }),
     html("p", { class: "hint" }, cluster.rebalancing));
 }

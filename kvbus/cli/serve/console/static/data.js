@@ -2,8 +2,8 @@
 
 import { exists, keyRequest, request } from "./api.js";
 import { byId, html, notice, onClick, render, setOptions } from "./dom.js";
-import { closeKey, editorEvents, isOpen, newKey, openKey, setCluster } from "./editor.js";
-import { fromJson, fromText, keyLabel, keyText, naturalOrder, plural } from "./format.js";
+import { closeKey, editorEvents, isOpen, newKey, openedKey, openKey, setCluster } from "./editor.js";
+import { fromBase64, fromJson, fromText, keyLabel, keyText, naturalOrder, plural, toBase64 } from "./format.js";
 
 const [PAGE_KEYS, MAX_PAGE_KEYS] = [100, 1000];
 const TYPING_MS = 250;
@@ -44,7 +44,7 @@ async function exactMatch({ keyspace, node, prefix }) {
   return exists(found) ? [entry(key, found.decoded)] : [];
 }
 
-async function loadMore(mine) {
+async function loadMore(mine, wanted = PAGE_KEYS) {
   if (mine.isLoading) return;
   mine.isLoading = true;
   mine.error = null;
@@ -52,14 +52,14 @@ async function loadMore(mine) {
   try {
     do {
       // Small pages would take long to get past many internal keys.
-      const limit = mine.internal >= PAGE_KEYS ? MAX_PAGE_KEYS : PAGE_KEYS - found.length;
+      const limit = mine.internal >= PAGE_KEYS ? MAX_PAGE_KEYS : Math.min(wanted - found.length, MAX_PAGE_KEYS);
       const query = { prefix: mine.prefix, limit, cursor: mine.cursor };
       const page = await request("GET", `console/keys/${encodeURIComponent(mine.keyspace)}`, { query, node: mine.node });
       found.push(...page.entries.map(({ key, decoded }) => entry(fromJson(key), decoded)));
       mine.internal += page.internal;
       mine.cursor = page.cursor;
       mine.degraded ||= page.degraded;
-    } while (mine.cursor && found.length < PAGE_KEYS && mine === listing);
+    } while (mine.cursor && found.length < wanted && mine === listing);
   } catch (error) {
     mine.error = error;
   }
@@ -72,12 +72,27 @@ async function loadMore(mine) {
   showList();
 }
 
-function search() {
+/** Stores the search and the open key in this tab, so that they survive a reload. The address bar would reveal them. */
+function rememberPlace() {
+  const key = openedKey();
+  sessionStorage.setItem("place", JSON.stringify({ keyspace: keyspace.value, prefix: prefix.value, key: key && toBase64(key) }));
+}
+
+function restorePlace(place) {
+  if (![...keyspace.options].some(({ value }) => value === place?.keyspace)) return;
+  [keyspace.value, prefix.value] = [place.keyspace, place.prefix];
+  search();
+  if (place.key) openKey(place.keyspace, fromBase64(place.key));
+}
+
+/** Lists the first `wanted` keys. */
+function search(wanted = PAGE_KEYS) {
   clearTimeout(typing);
+  rememberPlace();
   // Internal keys begin with a NUL, which cannot be typed. It is entered in the form in which the page shows it.
   const typed = prefix.value.replace(/^\\u\{00\}/, "\0");
   listing = { keyspace: keyspace.value, node: coordinator.value, prefix: typed, entries: [], internal: 0, cursor: null, degraded: false };
-  loadMore(listing);
+  loadMore(listing, wanted);
   if (listed?.keyspace === listing.keyspace) return;
   listed = listing;
   showList();
@@ -107,6 +122,7 @@ function fillChoices(cluster) {
 
 export function show(cluster) {
   fillChoices(cluster);
+  if (!listing) restorePlace(JSON.parse(sessionStorage.getItem("place")));
   if (listing?.keyspace !== keyspace.value) search();
 }
 
@@ -122,11 +138,12 @@ keyspace.addEventListener("change", () => {
   closeKey();
   search();
 });
-coordinator.addEventListener("change", search);
+coordinator.addEventListener("change", () => search());
 byId("more").addEventListener("click", () => loadMore(listing));
 byId("new-key").addEventListener("click", () => newKey(keyspace.value, prefix.value));
-editorEvents.addEventListener("write", search);
+editorEvents.addEventListener("write", () => search(Math.max(PAGE_KEYS, listed.entries.length)));
 editorEvents.addEventListener("select", ({ detail: name }) => {
+  rememberPlace();
   if (!name || name === keyspace.value) return showList();
   keyspace.value = name;
   search();

@@ -21,6 +21,9 @@ let drawn;
 /** Reports the events "select", when another key or none is opened, and "write". */
 export const editorEvents = new EventTarget();
 
+/** The stored form of the open key, if there is one. */
+export const openedKey = () => current?.key;
+
 export const isOpen = (keyspace, key) => current !== null && isEditOf(current, keyspace, key);
 
 const isEditOf = (edit, keyspace, key) => edit.keyspace === keyspace && edit.key?.join() === key?.join();
@@ -162,6 +165,7 @@ export const closeKey = () => select(null);
 
 /** Shows a key. A draft continues with the version that it was written for. */
 export function openKey(keyspace, key) {
+  if (isOpen(keyspace, key) && !isUnsaved(current)) current.outcome = null;
   select(editOf(keyspace, key));
   title.focus();
   if (!isUnsaved(current)) current.load(coordinator.value);
@@ -187,8 +191,18 @@ function confirmed(dialog) {
   return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue !== ""), { once: true }));
 }
 
-/** Asks before `body` replaces JSON with something else, which the application could no longer read. */
+/** Whether `incr` accepts these bytes, which must be a 64-bit integer without white space. */
+function isCounter(bytes) {
+  const text = toText(bytes) ?? "";
+  return /^[+-]?\d{1,19}$/.test(text) && BigInt.asIntN(64, BigInt(text)) === BigInt(text);
+}
+
+/** Asks before `body` replaces a counter or JSON with something else, which the application could no longer use. */
 async function mayReplace(values, body) {
+  const { is_typed, rev } = current.found ?? {};
+  if (values.length === 1 && (is_typed || rev !== null) && isCounter(fromJson(values[0])) && !isCounter(body)) {
+    return confirmed(byId("confirm-counter"));
+  }
   const error = jsonError(toText(body));
   if (!error || values.every((data) => jsonError(toText(fromJson(data))))) return true;
   render(byId("json-error"), error);

@@ -8,11 +8,15 @@ import { dataCentres, drawRing, isDown } from "./ring.js";
 
 const SIDES = ["a", "b"];
 const MODES = ["ap", "cp"];
+const ELECTION_MS = 15000;
+const RETRY_MS = 200;
 const keyInput = byId("demo-key");
 let cluster;
 let onSideB = null;
 /** The last write and the last read of each side and mode, by "side mode keyspace". */
 let cells = new Map();
+/** The last request that has changed the network. */
+let injection;
 
 const formOf = (side) => document.querySelector(`form.side-${side}`);
 const keyspaceOf = (mode) => byId(`demo-${mode}`).value;
@@ -57,7 +61,7 @@ function outcome(side, mode) {
   return html("dl", { class: "outcome", "data-mode": mode },
     html("dt", { class: "title" }, html("span", { class: `mode ${mode}` }, mode.toUpperCase()), keyspaceOf(mode)),
     html("dt", {}, "Write"),
-    html("dd", { "aria-live": "polite" }, !written ? html("small", {}, "none yet") : written.isPending ? "…" : written.error ? failure(written) : stored()),
+    html("dd", { "aria-live": "polite" }, !written ? html("small", {}, "none yet") : written.isPending ? html("small", {}, written.isWaiting ? "waiting for a leader" : "…") : written.error ? failure(written) : stored()),
     html("dt", {}, "Read"),
     html("dd", {}, !read ? "…" : read.error ? failure(read) : values()));
 }
@@ -101,6 +105,7 @@ async function read(side, mode) {
   if (cell.isReading || !isUsable(place)) return;
   cell.isReading = true;
   cell.read = await keyRequest("GET", place).catch((error) => ({ error }));
+  cell.replicas = cell.read.replicas ?? cell.replicas;
   cell.isReading = false;
   draw();
 }
@@ -114,13 +119,33 @@ async function put(place, body) {
   return keyRequest("PUT", place, { body });
 }
 
+/**
+ * Waits until a read shows that the side has a Raft leader for the key, or throws a definite error.
+ * A write that went to a leader on the other side of a new partition would have an unknown outcome.
+ */
+async function awaitLeader(side, place, { replicas = [] }) {
+  const hasMajority = 2 * replicas.filter(({ node }) => sideOf(node) === side).length > replicas.length;
+  const deadline = Date.now() + ELECTION_MS;
+  await injection;
+  for (;;) {
+    try {
+      return await readBeforeWrite(place);
+    } catch (error) {
+      const mayPass = error.code === "timeout" || (hasMajority && error.code === "no_quorum");
+      if (!mayPass || Date.now() > deadline) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+  }
+}
+
 async function write(side, mode) {
   const [cell, place] = [cellOf(side, mode), placeOf(side, mode)];
   if (!place.keyspace) return;
-  const written = (cell.written = { isPending: true });
+  const written = (cell.written = { isPending: true, isWaiting: mode === "cp" && injection !== undefined });
   draw();
   const body = fromText(formOf(side).querySelector("input").value);
-  Object.assign(written, await put(place, body).catch((error) => ({ error })), { isPending: false });
+  const ready = mode === "cp" ? awaitLeader(side, place, cell) : Promise.resolve(injection);
+  Object.assign(written, await ready.then(() => put(place, body)).catch((error) => ({ error })), { isPending: false });
   draw();
 }
 
@@ -160,9 +185,9 @@ onClick(byId("faults-page"), "data-node", ({ dataset: { node } }) => {
 byId("partition").addEventListener("click", () => {
   const sides = SIDES.map((side) => nodesOn(side).map((node) => node.name).join(","));
   if (!sides.every(Boolean)) render(byId("fault-status"), notice("warn", "Each side needs a node. Click one to move it."));
-  else if (!partitions().length) inject("console/partition", { sides: sides.join(" | ") });
+  else if (!partitions().length) injection = inject("console/partition", { sides: sides.join(" | ") });
 });
-byId("heal").addEventListener("click", () => inject("console/heal"));
+byId("heal").addEventListener("click", () => (injection = inject("console/heal")));
 for (const side of SIDES) {
   formOf(side).addEventListener("submit", (event) => {
     event.preventDefault();

@@ -10,10 +10,15 @@ const CHOSEN_SIBLING = Symbol();
 
 const isEqual = (one, other) => one.length === other.length && one.every((byte, index) => byte === other[index]);
 
+const isAmong = (data, values) => values.some((each) => isEqual(fromJson(data), each));
+
 const content = ({ values, members, fields }) => JSON.stringify([values, members, fields]);
 
-/** Whether a write with this version's ETag leaves newer writes as siblings. */
-const hasContext = ({ etag, rev }) => etag !== null && rev === null;
+/** Whether a write that replaces this version leaves newer writes as siblings. */
+const hasContext = ({ context }) => context !== null;
+
+/** Returns the longest of some TTLs, of which null never ends. */
+const longest = (ttls) => (ttls.includes(null) || !ttls.length ? null : Math.max(...ttls));
 
 /** Returns the form's fields for bytes. A text area would alter carriage returns, so they need Base64. */
 function valueFields(bytes, encoding) {
@@ -82,6 +87,7 @@ export class KeyEdit {
   type(field, text) {
     this.form[field] = text;
     this.#changes.set(field, Symbol());
+    if (field === "value" && this.found?.values.length > 1) this.#fillTtl();
     if (this.outcome?.[0] === "good") this.outcome = null;
     this.#onChange();
   }
@@ -101,6 +107,7 @@ export class KeyEdit {
     this.#changes.delete("value");
     this.#fill(index);
     this.#changes.set("value", CHOSEN_SIBLING);
+    this.#fillTtl();
     this.#onChange();
   }
 
@@ -118,8 +125,10 @@ export class KeyEdit {
     if (read !== this.#lastRead) return;
     this.readError = found instanceof Error ? found : null;
     if (!this.readError) {
-      // If the key has gone, the form has the last copy of the value that the draft belongs to.
-      if (this.hasDraft && this.form.source && !exists(found) && !this.#changes.has("value")) this.#changes.set("value", Symbol());
+      // If the key has gone, the form has the last copy of the value and the TTL that the draft belongs to.
+      if (this.hasDraft && this.form.source && !exists(found)) {
+        for (const field of ["value", "ttl"]) if (!this.#changes.has(field)) this.#changes.set(field, Symbol());
+      }
       [this.found, this.#foundAt] = [found, Date.now()];
       this.#fill(0);
     }
@@ -128,22 +137,23 @@ export class KeyEdit {
 
   /** Saves the form. `mayReplace` is asked with the stored values and the new one, and can cancel the write. */
   save(node, mayReplace) {
-    const [shown, { source, ttl }, hasNewTtl] = [this.found, this.form, this.#changes.has("ttl")];
-    const typedMs = ttl ? Math.ceil(Number(ttl) * 1000) : null;
+    const [shown, { ttl }, hasNewTtl, hasNewValue] = [this.found, this.form, this.#changes.has("ttl"), this.#changes.has("value")];
+    const [typedMs, ttlSources] = [ttl ? Math.ceil(Number(ttl) * 1000) : null, this.#ttlSources()];
     const put = async (place, body) => {
       const now = await this.#readUnchanged(place, shown, hasContext);
       // A touch keeps the version, so a TTL that the user has not edited may be outdated.
-      const index = now.values.length === 1 ? 0 : now.values.findIndex((data) => source && isEqual(fromJson(data), source));
-      const keptMs = now.ttls_ms[index] == null ? null : Math.max(1, now.ttls_ms[index]);
-      const written = await keyRequest("PUT", place, { body, ttl_ms: hasNewTtl || index < 0 ? typedMs : keptMs, etag: (shown ?? now).etag });
+      const ttls = now.ttls_ms.filter((_, index) => now.values.length === 1 || isAmong(now.values[index], ttlSources));
+      const keptMs = longest(ttls.map((ms) => (ms === null ? null : Math.max(1, ms))));
+      const written = await keyRequest("PUT", place, { body, ttl_ms: hasNewTtl || !ttls.length ? typedMs : keptMs, version: shown ?? now });
       this.form.source = body;
       return written;
     };
     return this.#write("save", node, async () => {
-      if (shown?.values.length > 1 && !this.#changes.has("value")) throw new Error("choose a sibling or type the merged value first");
+      if (shown?.values.length > 1 && !hasNewValue) throw new Error("choose a sibling or type the merged value first");
       const body = this.bytes();
-      // A touch cannot remove a TTL.
-      if (hasNewTtl && typedMs !== null && this.#isStored(body)) return (place) => this.#touch(place, shown, typedMs);
+      // Writing the shown value again would undo the increments that arrive at the same moment.
+      const keepsValue = hasNewValue ? hasNewTtl && this.#isStored(body) : shown?.values.length === 1;
+      if (keepsValue) return (place) => (hasNewTtl ? this.#touch(place, shown, typedMs) : this.#readUnchanged(place, shown, () => true));
       return (await mayReplace(shown?.values ?? [], body)) && ((place) => put(place, body));
     });
   }
@@ -153,15 +163,16 @@ export class KeyEdit {
     const shown = this.found;
     const remove = async (place) => {
       await this.#readUnchanged(place, shown, hasContext);
-      return keyRequest("DELETE", place, { etag: shown.etag });
+      return keyRequest("DELETE", place, { version: shown });
     };
     return this.#write("delete", node, async () => (await mayDelete()) && remove);
   }
 
   async #touch(place, shown, ttl_ms) {
-    // Without an ETag, the TTL belongs to the key. A counter that keeps changing could otherwise never get one.
-    await this.#readUnchanged(place, shown, ({ etag }) => etag === null && !this.hasTypedValue);
-    const written = await keyRequest("PATCH", place, { ttl_ms, rev: shown.rev });
+    // In a typed or unversioned keyspace, the TTL belongs to the key. A counter that keeps changing could otherwise never get one.
+    const isForAnyValue = (shown.is_typed || shown.etag === null) && !this.hasTypedValue;
+    await this.#readUnchanged(place, shown, () => isForAnyValue);
+    const written = await keyRequest("PATCH", place, { ttl_ms, rev: isForAnyValue ? null : shown.rev });
     if (!written.touched) throw new Error(CHANGED);
     return written;
   }
@@ -218,6 +229,7 @@ export class KeyEdit {
     if (kind === "delete" && !this.readError && exists(this.found)) {
       return ["warn", "The key still exists, because a newer write has survived the deletion."];
     }
+    if (kind === "save" && !this.readError && !exists(this.found)) return ["warn", "Saved, but the key has already expired or been deleted."];
     if (!this.readError && this.found.values.length > 1) return ["warn", "Saved beside another client's write, so the key has siblings."];
     const later = this.hasDraft ? " Your later changes are not saved yet." : "";
     return [degraded || later ? "warn" : "good", `${done}${degraded ? " on fewer replicas than the keyspace asks for" : ""}.${later}`];
@@ -229,9 +241,21 @@ export class KeyEdit {
 
   /** Fills the fields that the user has not changed from one of the stored values. */
   #fill(index) {
-    const [data, ms] = [this.found.values[index], this.remainingMs(index)];
+    const data = this.found.values[index];
     const source = data === undefined ? null : fromJson(data);
     if (!this.#changes.has("value")) Object.assign(this.form, { source }, valueFields(source ?? new Uint8Array()));
-    if (!this.#changes.has("ttl")) this.form.ttl = ms === null ? "" : String(Math.max(1, Math.ceil(ms / 1000)));
+    this.#fillTtl();
+  }
+
+  /** Returns the stored values whose TTL a write keeps. A merged value lives as long as any of the siblings. */
+  #ttlSources() {
+    return this.#changes.get("value") === CHOSEN_SIBLING && this.form.source ? [this.form.source] : (this.found?.values ?? []).map(fromJson);
+  }
+
+  #fillTtl() {
+    if (this.#changes.has("ttl")) return;
+    const [{ values }, sources] = [this.found, this.#ttlSources()];
+    const ms = longest(values.flatMap((data, index) => (values.length === 1 || isAmong(data, sources) ? [this.remainingMs(index)] : [])));
+    this.form.ttl = ms === null ? "" : String(Math.max(1, Math.ceil(ms / 1000)));
   }
 }
