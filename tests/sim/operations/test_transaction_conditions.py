@@ -90,3 +90,50 @@ def test_older_member_makes_the_call_fail_with_the_upgrade(monkeypatch, revision
     with pytest.raises(Unsupported, match="upgrade kvbus on all members"):
         client.txn(**conditions)
     assert client.txn(put={"k": "v"}, **{name: {}}).rev
+
+
+@pytest.mark.parametrize(("before_ms", "after_ms"), [(30_000, 900_000), (None, 900_000), (30_000, None)])
+def test_transact_runs_again_if_a_touch_has_changed_a_ttl_that_it_has_read(world, before_ms, after_ms):
+    def record_ttl(t):
+        seen.append(t.ttl_ms("{a}session"))
+        t.put("{a}report", "done")
+        if len(seen) == 1:
+            other.touch("{a}session", after_ms)
+
+    with world.client() as client, world.client() as other:
+        seen = []
+        other.put("{a}session", "v", ttl_ms=before_ms)
+        client.transact(record_ttl)
+    assert seen == pytest.approx([before_ms, after_ms], abs=1000)
+
+
+@pytest.mark.parametrize(
+    ("exists", "change", "result"),
+    [
+        (True, lambda other: other.put("k", "new"), (b"new", False, False)),
+        (True, lambda other: other.touch("k", 9000), (b"old", True, True)),
+        (False, lambda other: other.put("k", "new", ttl_ms=9000), (None, False, False)),
+    ],
+)
+def test_transact_that_only_reads_one_key_sees_one_state_of_it(world, exists, change, result):
+    def read(t):
+        value, has_ttl = t.get("k"), t.ttl_ms("k") is not None
+        while changes:
+            changes.pop()(other)
+        return value, has_ttl, t.ttl_ms("k") is not None
+
+    with world.client() as client, world.client() as other:
+        changes = [change]
+        other.txn(**{"put": {"k": "old"}} if exists else {"delete": ["k"]})
+        assert client.transact(read) == result
+
+
+def test_transact_reports_a_function_that_touches_a_key_whose_ttl_it_has_read(world):
+    def extend(t):
+        client.touch("{a}session", t.ttl_ms("{a}session") + 1000)
+        t.put("{a}report", "done")
+
+    with world.client() as client:
+        client.put("{a}session", "v", ttl_ms=30_000)
+        with pytest.raises(RuntimeError, match="conflicts with itself"):
+            client.transact(extend)
