@@ -2,7 +2,7 @@
 
 import heapq
 from collections.abc import Callable
-from itertools import count
+from itertools import chain, count, repeat
 from random import Random
 from typing import Any
 
@@ -175,6 +175,21 @@ def test_queue_timeout_is_a_definite_conflict_with_advice(call, argument) -> Non
     with pytest.raises(Conflict, match="nothing was written; give it a longer deadline_ms") as raised:
         steps.send(queue_timeout())
     assert raised.value.definite
+
+
+@pytest.mark.parametrize(
+    ("call", "argument"), [(procedures.modify, bytes), (procedures.pop, None), (procedures.touch, 1)]
+)
+@pytest.mark.parametrize("waited", [0.999, 1.0, 5.0])
+def test_call_that_resumes_after_its_deadline_sends_nothing(call, argument, waited):
+    caller = procedures.Caller(Operation, OWN, None, chain([0.0], repeat(waited)).__next__, float)
+    steps = call(caller, b"k", argument, {"deadline_ms": 1000})
+    next(steps)
+    if waited < 1:
+        assert steps.send(True)[0].params.deadline_ms > 0
+    else:
+        with pytest.raises(Conflict, match="nothing was written"):
+            steps.send(True)
 
 
 def test_unsupported_option_error_mentions_modify() -> None:
