@@ -78,7 +78,8 @@ def test_invalid_value_stops_a_collections_feed_unless_it_is_skipped(single):
     client.txn(put={"n/{a}/bad": "text", "n/{a}/good": "1"})
     with pytest.raises(InvalidValue):
         next_changes(batches)
-    assert list(batches) == []
+    with pytest.raises(InvalidValue):
+        next(batches)
     assert next_changes(numbers.changes(after=cursor, on_invalid="skip")).changes == [ItemChange("good", 1)]
 
 

@@ -185,7 +185,7 @@ def test_uninstrument_restores_the_methods():
     instrument()
     kinds = [inspect.iscoroutinefunction(each) for each in (AsyncClient.get, AsyncClient.ping, AsyncClient.transact)]
     uninstrument()
-    assert (kinds, (Client.get, AsyncClient.get)) == ([False, True, True], before)
+    assert (kinds, (Client.get, AsyncClient.get)) == ([True, True, True], before)
 
 
 def test_tracing_can_be_imported_without_the_private_key_of_opentelemetry(monkeypatch):
