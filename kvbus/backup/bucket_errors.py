@@ -40,6 +40,11 @@ def diagnose(error: BaseException) -> Failure:
     if status := _STATUS.search(summary):
         return _http_failure(int(status[1]), summary)
     if certificate := _CERTIFICATE.search(details):
+        if certificate[1] == "CaUsedAsEndEntity":
+            return Failure(
+                "the server's TLS certificate is marked as a certificate authority; give the server one with "
+                "basicConstraints=CA:FALSE, and set AWS_CA_BUNDLE to that certificate or to its issuer"
+            )
         return Failure(
             f"the server's TLS certificate was rejected ({certificate[1]}); check its host name and its expiry date, "
             "and for a private certificate authority, set AWS_CA_BUNDLE to the authority's PEM file"

@@ -2,6 +2,7 @@
 
 import os
 import re
+import ssl
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -47,8 +48,10 @@ class RedisServer:
         url = re.sub(r"(?i)^valkey", "redis", url)
         try:
             _check_url(url)
+            # Python's strict check refuses private authorities that redis-cli accepts, such as those without keyUsage.
+            tls = {"ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]} if urlsplit(url).scheme == "rediss" else {}
             self._pool = self._redis.ConnectionPool.from_url(
-                url, password=os.environ.get(_PASSWORD_VARIABLE), protocol=2, socket_timeout=_TIMEOUT_SECONDS
+                url, password=os.environ.get(_PASSWORD_VARIABLE), protocol=2, socket_timeout=_TIMEOUT_SECONDS, **tls
             )
         except ValueError:
             # The message could contain a part of the password.
