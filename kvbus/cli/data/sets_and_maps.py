@@ -1,6 +1,5 @@
 """The commands for sets and maps: ``kvbus add``, ``remove``, ``members``, ``set-fields`` and ``fields``."""
 
-from os import fsencode
 from typing import Annotated
 
 import typer
@@ -8,6 +7,7 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_rows
+from kvbus.cli.data_arguments import argument_bytes
 from kvbus.cli.options import (
     DEFAULT_DEADLINE_MS,
     DeadlineOption,
@@ -58,7 +58,7 @@ def add(
     """
     with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.add(
-            fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+            argument_bytes(key), *map(argument_bytes, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     _print_update(key, reply, f"added {_count(reply.added, 'member')} to", output)
 
@@ -81,7 +81,7 @@ def remove(
     """
     with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.remove(
-            fsencode(key), *map(fsencode, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+            argument_bytes(key), *map(argument_bytes, given), w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     _print_update(key, reply, f"removed {_count(reply.removed, 'member')} from", output)
 
@@ -109,16 +109,16 @@ def set_fields(
 
     This command requires a typed keyspace. Other fields keep their values. Without --ttl-ms, the key keeps its TTL.
     """
-    parts = [fsencode(argument).partition(b"=") for argument in given or ()]
+    parts = [argument_bytes(argument).partition(b"=") for argument in given or ()]
     if not (parts or removed) or not all(separator for _, separator, _ in parts):
         raise typer.BadParameter("give each field as NAME=VALUE, or remove one with --remove NAME")
     changes: dict[bytes, bytes | None] = {name: value for name, _, value in parts}
-    changes |= dict.fromkeys(map(fsencode, removed or ()))
+    changes |= dict.fromkeys(map(argument_bytes, removed or ()))
     if len(changes) < len(parts) + len(removed or ()):
         raise typer.BadParameter("name each field only once")
     with report_errors(output), connected(cluster, ks) as connection:
         reply = connection.client.set_fields(
-            fsencode(key), changes, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
+            argument_bytes(key), changes, w=w, pw=pw, cl=cl, ttl_ms=ttl_ms, deadline_ms=deadline_ms
         )
     done = f"set {_count(len(parts), 'field')} ({reply.added} new) and removed {reply.removed} in"
     _print_update(key, reply, done, output)
@@ -140,7 +140,7 @@ def members(
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
     with report_errors(output), connected(cluster, ks) as connection:
-        items = connection.client.members(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+        items = connection.client.members(argument_bytes(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
     _print_part(key, ks, "members", TypedValue(members=frozenset(items)), output)
 
 
@@ -160,7 +160,7 @@ def fields(
     This command requires a typed keyspace. The get command also shows the TTL, and reports a degraded read.
     """
     with report_errors(output), connected(cluster, ks) as connection:
-        items = connection.client.fields(fsencode(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
+        items = connection.client.fields(argument_bytes(key), r=r, pr=pr, cl=cl, stale=stale, deadline_ms=deadline_ms)
     _print_part(key, ks, "fields", TypedValue(fields=items), output)
 
 
@@ -171,18 +171,18 @@ def _count(number: int, noun: str) -> str:
 def _print_update(key: str, reply: UpdateReply, done: str, output: Output) -> None:
     if output is Output.JSON:
         counts = {"added": reply.added, "removed": reply.removed}
-        print_json({"key": bytes_for_json(fsencode(key)), **counts, "rev": reply.rev, "degraded": reply.degraded})
+        print_json({"key": bytes_for_json(argument_bytes(key)), **counts, "rev": reply.rev, "degraded": reply.degraded})
         return
-    say(f"{done} {readable(fsencode(key))}" + ("" if reply.rev is None else f"   rev {reply.rev}"))
+    say(f"{done} {readable(argument_bytes(key))}" + ("" if reply.rev is None else f"   rev {reply.rev}"))
     if reply.degraded:
         print_stderr(DEGRADED_WRITE)
 
 
 def _print_part(key: str, keyspace: str, part: str, typed: TypedValue, output: Output) -> None:
     if output is Output.JSON:
-        print_json({"key": bytes_for_json(fsencode(key)), part: [], **collection_json(typed)})
+        print_json({"key": bytes_for_json(argument_bytes(key)), part: [], **collection_json(typed)})
     elif not typed:
-        print_stderr(f"kvbus: {readable(fsencode(key))} has no {part} in keyspace {keyspace}")
+        print_stderr(f"kvbus: {readable(argument_bytes(key))} has no {part} in keyspace {keyspace}")
     else:
         print_rows(collection_rows(typed))
     if not typed:

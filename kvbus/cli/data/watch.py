@@ -8,6 +8,7 @@ import typer
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
 from kvbus.cli.connection import connected
 from kvbus.cli.data.typed_output import collection_json, collection_of, collection_text
+from kvbus.cli.data_arguments import argument_bytes
 from kvbus.cli.key_parts import key_labels
 from kvbus.cli.options import KeyspaceOption, OutputOption
 from kvbus.cli.output import Output, print_json, report_errors, say
@@ -30,7 +31,7 @@ def watch(
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Print the current values of keys, then print each change until you press Ctrl-C."""
-    prefix_bytes = prefix.encode(errors="surrogateescape")
+    prefix_bytes = argument_bytes(prefix)
     is_for_people = output is Output.TABLE and sys.stdout.isatty()
     with report_errors(output), connected(cluster, ks, "topology") as connection:
         for change in connection.client.watch(prefix_bytes, initial=initial):
