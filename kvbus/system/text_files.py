@@ -1,16 +1,11 @@
-"""Reading of user-supplied text files: UTF-8 or UTF-16, with or without a byte order mark, optionally gzipped."""
+"""Reading of user-supplied text files: UTF-8 or UTF-16, with or without a byte order mark."""
 
 from errno import EFBIG
-from gzip import GzipFile
 from io import BufferedReader, StringIO, TextIOWrapper
 from json import detect_encoding
 from pathlib import Path
 from typing import IO, cast
 
-from kvbus.errors import ConfigError
-
-_GZIP = b"\x1f\x8b"
-_ZIP = b"PK\x03\x04"
 _HEAD_BYTES = 4
 MAX_SETTINGS_BYTES = 4 << 20
 
@@ -46,14 +41,7 @@ def opened_text(source: BufferedReader, encoding: str | None = None) -> TextIOWr
 
     ``encoding`` applies if the file has no byte order mark and does not look like UTF-16. The default is UTF-8. An
     undecodable byte becomes a lone surrogate (``surrogateescape``), so that the other lines can still be read.
-
-    Raises:
-        ConfigError: The file is not text. The message says what to do.
     """
-    if source.peek(_HEAD_BYTES).startswith(_ZIP):
-        raise ConfigError("it is a spreadsheet or a ZIP archive; save it as CSV, or unpack it")
-    if source.peek(_HEAD_BYTES).startswith(_GZIP):
-        source = BufferedReader(GzipFile(fileobj=source))
     head = source.peek(_HEAD_BYTES)[:_HEAD_BYTES]
     # Zero bytes start a binary file, such as a snapshot of etcd, and not UTF-32. The caller names its format.
     detected = detect_encoding(head) if any(head) else "utf-8"

@@ -5,22 +5,34 @@ import sys
 from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from concurrent.futures import Executor
-from contextlib import contextmanager, suppress
-from gzip import GzipFile
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from stat import S_IMODE, S_IRWXG
 from time import time_ns
-from typing import IO, cast
+from typing import IO
 
 from kvbus.client.replies import HoldsCollection, ScanEntry
 from kvbus.system.byte_text import escape_json_controls
 from kvbus.system.folders import durable_file
+from kvbus.system.paths import exists, is_file
+from kvbus.transfer.compression import compressing, is_compressed
 from kvbus.transfer.csv_tables import table_rows
-from kvbus.transfer.records import COLLECTION_FIELDS, DUMP_FIELDS, FIELDS, KEYSPACE, Record, Version, record_line
+from kvbus.transfer.records import (
+    COLLECTION_FIELDS,
+    DUMP_FIELDS,
+    DUMP_INFO,
+    DUMPED_AT,
+    FIELDS,
+    KEYSPACE,
+    Record,
+    Version,
+    record_line,
+)
 
 _PAGE_KEYS = 1000
-_GZIP_LEVEL = 6
+_DESCRIPTORS = Path("/dev/fd")
+_MAX_LINKS = 40
 
 
 def record_pages(
@@ -38,6 +50,7 @@ def record_pages(
 
     for keyspace, entries in scans.items():
         record_keyspace = keyspace if names_keyspaces else None
+        dumped_from = None if names_keyspaces or is_plain else keyspace
         fetched_at_ms, page = fetch(entries)
         while page:
             following = thread.submit(fetch, entries)
@@ -47,7 +60,8 @@ def record_pages(
                 ttls_ms = [entry.ttl_ms] if collection else entry.ttls_ms
                 is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
                 versions = tuple(map(Version, [collection] if collection else entry.values, ttls_ms))
-                records.append(Record(entry.key, versions, record_keyspace, fetched_at_ms if is_timed else None))
+                dumped_at_ms = fetched_at_ms if is_timed else None
+                records.append(Record(entry.key, versions, record_keyspace, dumped_at_ms, None, dumped_from))
             yield records
             reached(keyspace, page[-1].key)
             fetched_at_ms, page = following.result()
@@ -59,10 +73,11 @@ def output_format(
     """Return the file header and the record encoder. The file name selects CSV or JSON lines."""
     if (path is None or str(path) == "-") and sys.stdout.isatty():
         return b"", lambda records: escape_json_controls(b"".join(map(record_line, records)).decode()).encode()
-    if path is None or not path.name.lower().removesuffix(".gz").endswith(".csv"):
+    if path is None or not (path.stem if is_compressed(path) else path.name).lower().endswith(".csv"):
         return b"", lambda records: b"".join(map(record_line, records))
     columns = ((KEYSPACE,) if names_keyspaces else ()) + FIELDS + (COLLECTION_FIELDS if has_typed else ())
-    columns += () if is_plain else DUMP_FIELDS
+    if not is_plain:
+        columns += (DUMPED_AT, DUMP_INFO) if names_keyspaces else DUMP_FIELDS
     # Without a byte order mark, spreadsheets assume that the file is in Windows-1252.
     head = BOM_UTF8 + f"{','.join(columns)}\r\n".encode()
     return head, lambda records: table_rows(columns, records).encode()
@@ -72,31 +87,40 @@ def output_format(
 def open_output(path: Path | None) -> Generator[IO[bytes]]:
     """Open the output. A regular file is renamed into place only after it is complete and fsynced.
 
-    ``-`` means standard output. A file whose name ends in .gz is compressed. A replaced file keeps its
-    permissions.
+    ``-`` means standard output. The suffix of a file selects its compression. Only the owner can read a new file,
+    and a replaced file keeps its permissions.
     """
     if path is None or str(path) == "-":
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
-    if path.exists() and not path.is_file():
+    if (descriptor := _named_descriptor(path)) is not None:
+        # The shell has opened the file, perhaps for appending. Opening or replacing it would delete its content.
+        with open(descriptor, "wb", closefd=False) as stream:
+            yield stream
+        return
+    if exists(path) and not is_file(path):
         with path.open("wb") as device:
             yield device
         return
-    is_compressed = path.suffix == ".gz"
-    path = path.resolve()
-    replaced = path.stat() if path.exists() else None
-    # When replacing a file, keep the new one private until it has the old permissions. A reader that opened the file
-    # before the chmod would keep its access.
-    with durable_file(path, 0o666 if replaced is None else 0o600) as file:
+    replaced = path.stat() if exists(path) else None
+    with durable_file(path.resolve(), 0o600) as file:
         # On Windows, a file inherits its permissions from the directory.
         if replaced is not None and sys.platform != "win32":
             _copy_permissions(replaced, file.fileno())
-        if is_compressed:
-            with GzipFile("", "wb", _GZIP_LEVEL, file) as packed:
-                yield cast("IO[bytes]", packed)
-        else:
-            yield file
+        with compressing(path, file) if is_compressed(path) else nullcontext(file) as target:
+            yield target
+
+
+def _named_descriptor(path: Path) -> int | None:
+    """Return the open descriptor of this process to which a path such as ``/dev/stdout`` or ``/dev/fd/3`` leads."""
+    for _ in range(_MAX_LINKS):
+        if path.name.isdecimal() and path.parent.resolve() == _DESCRIPTORS.resolve() and exists(path):
+            return int(path.name)
+        if not path.is_symlink():
+            break
+        path = path.parent / path.readlink()
+    return None
 
 
 def _copy_permissions(source: os.stat_result, descriptor: int) -> None:

@@ -19,7 +19,7 @@ from kvbus.system.byte_text import bytes_for_json
 FIELDS = ("key", "value", "ttl_ms", "key_b64", "value_b64", "siblings")
 KEYSPACE = "keyspace"
 MAX_TTL_MS = 1 << 46
-DUMPED_AT, DUMP_INFO = DUMP_FIELDS = ("dumped_at_ms", "dump_info")
+DUMPED_AT, DUMP_INFO, DUMPED_FROM = DUMP_FIELDS = ("dumped_at_ms", "dump_info", "dumped_from")
 COLLECTION_FIELDS = ("members", "fields")
 KNOWN = frozenset({*FIELDS, KEYSPACE, *DUMP_FIELDS, *COLLECTION_FIELDS})
 MAX_RECORD_ITEMS = 1 << 21
@@ -28,8 +28,13 @@ _ITEMS = r"""(?:(?:[^,\[{"]++|"(?:[^"\\]++|\\.)*+")*+[,\[{]){%d}+"""
 # Any other object may be an export or a map of keys, and holds any number of records.
 RECORD_START = re.compile(rf'\[|\{{\s*"(?:{"|".join(FIELDS)})"', re.IGNORECASE).match
 _MAX_DIGITS = 19
-_TTL_TEXT = re.compile(r"\s*\d+(\.00?)?\s*")
-"""A TTL in a cell or a string. Separators depend on the locale, so ``60.000`` could mean 60 or 60000."""
+_TTL_TEXT = re.compile(
+    r"""(?!\d{1,3}[.,]\d{3}$)
+    (?P<digits>\d+|\d{1,3}(?P<separator>[.,_'’\ \xa0\u202f])\d{3}((?P=separator)\d{3})*)
+    ((?!(?P=separator))[.,]0+)?""",
+    re.VERBOSE,
+)
+"""A TTL in a cell or a string, with thousands separators and zero decimals. ``60.000`` could mean 60 or 60000."""
 _SHOWN = 10
 """The number of characters to show on each side of a byte that cannot be decoded."""
 _EXAMPLE = '{"key": "…", "value": …}'
@@ -39,6 +44,10 @@ _SIBLING = frozenset({"value", "value_b64", "ttl_ms"})
 
 class BadRecord(ValueError):
     """The input is not a valid record."""
+
+
+class NotBase64(BadRecord):
+    """A field that must be Base64 is not."""
 
 
 class Number(str):
@@ -61,7 +70,7 @@ class StringVersion(Version):
 
 
 class CellVersion(Version):
-    """A version whose value was the text of a CSV cell, which may or may not be JSON."""
+    """A version whose value was a CSV cell or comes from etcd or Consul, and so may or may not be JSON."""
 
     __slots__ = ()
 
@@ -91,6 +100,8 @@ class Record(NamedTuple):
     dumped_at_ms: int | None = None
     """The time from which the TTLs count, in milliseconds since 1970. None means the time of the load."""
     info: DumpInfo | None = None
+    dumped_from: str | None = None
+    """The keyspace of a dump of one keyspace. Unlike ``keyspace``, it yields to a keyspace that the user names."""
 
 
 def record_of(given: Mapping[str, object], *, has_types: bool = True) -> Record:
@@ -101,25 +112,24 @@ def record_of(given: Mapping[str, object], *, has_types: bool = True) -> Record:
     Raises:
         BadRecord: A field is unknown, missing or invalid.
     """
-    if len(given) == 2 and "key" in given and "value" in given:
+    if len(given) == 2 + (DUMPED_FROM in given) and "key" in given and "value" in given:
         # Most records have this form.
         key, value = key_of(given["key"]), given["value"]
-        return Record(key, (version_of(value) if has_types else CellVersion(value_of(value), None),))
+        version = version_of(value) if has_types else CellVersion(value_of(value), None)
+        return Record(key, (version,), None, None, None, _keyspace_name(given, DUMPED_FROM))
     fields = given if given.keys() <= KNOWN else _normalise_fields(given)
     key = _data(fields, "key")
-    keyspace = fields.get(KEYSPACE)
-    if keyspace is not None and (type(keyspace) is not str or not keyspace):
-        raise BadRecord("keyspace must be a name")
+    keyspace, dumped_from = _keyspace_name(fields, KEYSPACE), _keyspace_name(fields, DUMPED_FROM)
     dumped_at_ms = None if fields.get(DUMPED_AT) is None else _whole_number(fields[DUMPED_AT], DUMPED_AT)
     info = None if fields.get(DUMP_INFO) is None else _dump_info(fields[DUMP_INFO])
     if "siblings" not in fields:
-        return Record(key, (_version(fields, has_types),), keyspace, dumped_at_ms, info)
+        return Record(key, (_version(fields, has_types),), keyspace, dumped_at_ms, info, dumped_from)
     siblings = fields["siblings"]
     if not isinstance(siblings, list) or not siblings or fields.keys() & {*_SIBLING, *COLLECTION_FIELDS}:
         raise BadRecord(
             'siblings must be a non-empty list that replaces the value: {"key": "…", "siblings": [{"value": …}, …]}'
         )
-    return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace, dumped_at_ms, info)
+    return Record(key, tuple(map(_sibling, cast("list[object]", siblings))), keyspace, dumped_at_ms, info, dumped_from)
 
 
 def fields_of(record: Record, is_safe: Callable[[str], bool] | None = None) -> dict[str, object]:
@@ -143,18 +153,21 @@ def fields_of(record: Record, is_safe: Callable[[str], bool] | None = None) -> d
         fields[DUMPED_AT] = record.dumped_at_ms
     if record.info is not None:
         fields[DUMP_INFO] = {name: value for name, value in record.info._asdict().items() if value is not None}
+    if record.dumped_from is not None:
+        fields[DUMPED_FROM] = record.dumped_from
     return fields
 
 
 def record_line(record: Record) -> bytes:
     """Return the JSON line of a record."""
-    key, versions, keyspace, dumped_at_ms, info = record
+    key, versions, keyspace, dumped_at_ms, info, dumped_from = record
     value = versions[0].value if len(versions) == 1 and versions[0].ttl_ms is None else None
     if type(value) is bytes and dumped_at_ms is None and info is None:
         # Most records have this form, and formatting it directly is several times faster than encoding a dict.
         head = "" if keyspace is None else f'"{KEYSPACE}": {_json(keyspace)}, '
+        tail = "" if dumped_from is None else f', "{DUMPED_FROM}": {_json(dumped_from)}'
         try:
-            return f'{{{head}"key": {_json(key.decode())}, "value": {_json(value.decode())}}}\n'.encode()
+            return f'{{{head}"key": {_json(key.decode())}, "value": {_json(value.decode())}{tail}}}\n'.encode()
         except UnicodeDecodeError:
             pass
     return _json(fields_of(record)).encode() + b"\n"
@@ -201,12 +214,12 @@ def bytes_of(encoded: object, name: str) -> bytes:
     """Decode a Base64 field.
 
     Raises:
-        BadRecord: The field is not valid Base64. The message refers to it as ``name``.
+        NotBase64: The field is not valid Base64. The message refers to it as ``name``.
     """
     try:
         data = b64decode(cast("str", encoded), validate=True)
     except (ValueError, TypeError) as error:
-        raise BadRecord(f"{name} is not Base64") from error
+        raise NotBase64(f"{name} is not Base64") from error
     return _storable(data)
 
 
@@ -273,6 +286,13 @@ def _normalise_fields(given: Mapping[str, object]) -> Mapping[str, object]:
     return fields
 
 
+def _keyspace_name(fields: Mapping[str, object], field: str) -> str | None:
+    name = fields.get(field)
+    if name is not None and (type(name) is not str or not name):
+        raise BadRecord(f"{field} must be a name")
+    return name
+
+
 def _sibling(given: object) -> Version:
     if isinstance(given, dict):
         fields = _normalise_fields(cast("Mapping[str, object]", given))
@@ -331,9 +351,12 @@ def _data(fields: Mapping[str, object], name: str) -> bytes:
 
 
 def _parse_ttl(ttl_ms: object) -> int:
-    if isinstance(ttl_ms, Number) or (isinstance(ttl_ms, str) and _TTL_TEXT.fullmatch(ttl_ms)):
+    digits: str | None = ttl_ms if isinstance(ttl_ms, Number) else None
+    if type(ttl_ms) is str and (text := _TTL_TEXT.fullmatch(ttl_ms.strip())):
+        digits = text["digits"].replace(text["separator"] or "", "")
+    if digits is not None:
         with suppress(InvalidOperation):
-            number = Decimal(ttl_ms)
+            number = Decimal(digits)
             if 1 <= number <= MAX_TTL_MS and number == int(number):
                 return int(number)
     shown = ttl_ms if isinstance(ttl_ms, str) else _compact(ttl_ms)

@@ -27,6 +27,7 @@ _SCAN_MEMBERS = 1000
 _LENGTH = {"string": "STRLEN", "hash": "HLEN", "set": "SCARD", "list": "LLEN", "zset": "ZCARD", "stream": "XLEN"}
 _READ = {"string": "GET", "hash": "HGETALL", "set": "SMEMBERS"}
 _NO_KEY, _NO_TTL = -2, -1
+_FIELD_TTLS = re.compile(rb"(subexpiry|keys_with_volatile_items)=[1-9]")
 _UNREADABLE = "the source refused to read the key; check the user's permissions, stop all writers, and load again"
 
 
@@ -74,14 +75,15 @@ class RedisSource:
         self.skipped: dict[tuple[str, str], Skipped] = {}
         # The assumed size of a hash or a set if the server refuses MEMORY. It follows the sizes in the last chunk.
         self._unmeasured_bytes = target.collection_bytes
+        self._may_have_field_ttls = False
 
     def describe(self) -> tuple[int | None, list[str]]:
         """Return the number of keys, and notices about data that a load misses, as far as the server reveals them."""
         count, info = self._server.pipeline([("DBSIZE",), ("INFO",)])
+        self._may_have_field_ttls = not isinstance(info, bytes) or _FIELD_TTLS.search(info) is not None
         notices = {
             rb"cluster_enabled:1": "the source is one node of a Redis Cluster; load each of its primaries",
             rb"master_link_status:down": "the source is a replica that has lost its primary, so it may lack writes",
-            rb"(subexpiry|keys_with_volatile_items)=[1-9]": "the source has hash fields with TTLs, which lose them",
         }
         found = [text for pattern, text in notices.items() if isinstance(info, bytes) and re.search(pattern, info)]
         databases = map(int, re.findall(rb"(?m)^db([0-9]+):keys=[1-9]", info) if isinstance(info, bytes) else ())
@@ -162,10 +164,12 @@ class RedisSource:
     def _read(self, keys: Sequence[_Key]) -> Iterator[Record]:
         read_at_ms = int(time() * 1000)
         replies = self._server.pipeline([(command, key.name) for key in keys for command in (_READ[key.type], "PTTL")])
-        largest = 0
+        largest, expiring = 0, self._with_field_ttls(keys, replies[::2])
         for key, content, ttl_ms in zip(keys, replies[::2], replies[1::2], strict=True):
             if isinstance(content, Refused) or isinstance(ttl_ms, Refused):
                 self._skip(key, _UNREADABLE)
+            elif key in expiring:
+                self._skip(key, "kvbus has no TTLs for single fields; remove them with HPERSIST, and load again")
             elif content not in (None, []) and ttl_ms != _NO_KEY:
                 value, size = _value(key.type, content)
                 if key.type != "string":
@@ -174,6 +178,22 @@ class RedisSource:
                 if self._check_size(key, size):
                     version = Version(value, None if ttl_ms == _NO_TTL else min(ttl_ms, MAX_TTL_MS))
                     yield Record(key.name, (version,), dumped_at_ms=None if ttl_ms == _NO_TTL else read_at_ms)
+
+    def _with_field_ttls(self, keys: Sequence[_Key], contents: Sequence[object]) -> set[_Key]:
+        """Return the hashes that have a field with a TTL. A server without such TTLs refuses the command."""
+        names = {
+            key: cast("list[bytes]", content)[::2]
+            for key, content in zip(keys, contents, strict=True)
+            if self._may_have_field_ttls and key.type == "hash" and isinstance(content, list) and content
+        }
+        replies = self._server.pipeline(
+            [("HPTTL", key.name, "FIELDS", len(each), *each) for key, each in names.items()]
+        )
+        return {
+            key
+            for key, ttls_ms in zip(names, replies, strict=True)
+            if not isinstance(ttls_ms, Refused) and any(each != _NO_TTL for each in ttls_ms)
+        }
 
     def _check_size(self, key: _Key, size: int) -> bool:
         """Return whether the target accepts a value of this size. If it does not, the key is skipped."""

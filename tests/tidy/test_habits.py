@@ -74,3 +74,19 @@ def test_no_module_imports_from_a_test_module() -> None:
 )
 def test_import_from_a_test_module_is_detected(text: str) -> None:
     assert imports_of_tests(Source("tests/sim/test_other.py", text))
+
+
+# These modules probe for something optional, so an unreadable path is as good as a missing one.
+_PROBING = ("kvbus/cli/output.py", "kvbus/local/process.py", "kvbus/runtime/memory.py")
+_PATH_CHECK = re.compile(r"\.(exists|is_dir|is_file)\(\)|\.glob\(|\bpath\.(exists|isdir|isfile)\(")
+_CLUSTER_FOLDER = re.compile(r"(cluster_folder|_cluster|ClusterFolder\([\w.]+\)\)?)\.exists\(\)")
+
+
+def test_checks_of_paths_do_not_hide_errors():
+    breaches = [
+        source.breach(number, line.strip())
+        for source in sources("kvbus")
+        for number, line in enumerate(source.text.splitlines(), 1)
+        if source.path not in _PROBING and _PATH_CHECK.search(_CLUSTER_FOLDER.sub("", line))
+    ]
+    assert breaches == [], "Use kvbus.system.paths."

@@ -9,7 +9,10 @@ from time import sleep
 import pytest
 
 from kvbus import Conflict
+from kvbus.cli.cluster_options import ClusterOptions
 from kvbus.cli.output import EXIT_NOT_FOUND
+from kvbus.cli.transfer.load import load
+from kvbus.client.machine.retrying_machine import RetryingMachine
 from kvbus.transfer.export import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.single_node import client, kvbus, node
@@ -86,6 +89,31 @@ def test_revisions_keep_growing_through_successive_loads(kvbus, client, tmp_path
         assert client.get("account", keyspace=target).rev > later
         with pytest.raises(Conflict):
             client.cas("account", "110", rev=seen, keyspace=target)
+
+
+def test_revisions_are_raised_if_a_dump_is_described_after_its_first_chunk(kvbus, client, tmp_path):
+    for name in ("unsorted", "sorted"):
+        kvbus("keyspace", "add", name, "--mode", "cp")
+    client.admin("keyspace", {"name": "unsorted", "rev_base": 1 << 52})
+    client.put_many({f"k{number}": "v" for number in range(4200)}, keyspace="unsorted", raise_on_error=True)
+    lines = kvbus("dump", "--ks", "unsorted").stdout.splitlines(keepends=True)
+    (file := tmp_path / "dump.jsonl").write_text("".join(reversed(lines)))
+    assert kvbus("load", file, "--ks", "sorted").returncode == 0
+    key = json.loads(lines[-1])["key"]
+    assert client.get(key, keyspace="sorted").rev > client.put(key, "later", keyspace="unsorted").rev
+
+
+def test_cp_writes_of_a_load_have_ids(monkeypatch, node, tmp_path):
+    """Only a write with an id can be repeated, and a transaction carries the id."""
+    sent, start = [], RetryingMachine._start_call
+    monkeypatch.setattr(
+        RetryingMachine,
+        "_start_call",
+        lambda self, calls: (sent.extend(each.key for each in calls), start(self, calls)),
+    )
+    (file := tmp_path / "file").write_text('{"with an id": "v"}')
+    load(str(file), ClusterOptions(folder=node.folder), "bank")
+    assert b"with an id" in sent
 
 
 def test_restart_revisions_leaves_the_keyspace_settings_alone(kvbus, client, tmp_path):

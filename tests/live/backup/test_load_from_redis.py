@@ -9,11 +9,11 @@ import redis
 from kvbus.transfer import redis_source
 from kvbus.transfer.redis_server import RedisServer
 from kvbus.transfer.redis_source import RedisSource, Target
+from tests.live.certificates import write_certificates
 from tests.live.cluster_commands import run_on
 from tests.live.local_cluster import local_cluster
 from tests.live.ports import free_base_port
 from tests.live.redis_gateway import PATIENT, need, redis_gateway, running
-from tests.programs import output_of
 
 PASSWORD = "s3cret-word"
 BINARY = b"\xff\x00\r\n"
@@ -30,10 +30,7 @@ def source(nodes, tmp_path):
     """Yield a client of database 2. Its ``url`` and ``tls_url`` are for a user that can only read."""
     need("redis-server")
     port = free_base_port(3)
-    certificate = (
-        "req -x509 -newkey rsa:2048 -nodes -keyout key -out crt -subj /CN=r -addext subjectAltName=IP:127.0.0.1"
-    )
-    output_of("openssl", *certificate.split(), cwd=tmp_path)
+    write_certificates(tmp_path)
     options = (
         f"--bind 127.0.0.1 --port {port} --tls-port {port + 1} --tls-cert-file crt --tls-key-file key "
         f"--tls-auth-clients no --requirepass admin --user reader on >{PASSWORD} ~* +@read +select +info"
@@ -59,7 +56,7 @@ def test_keys_read_the_same_through_the_gateway_after_each_load(nodes, source, t
     for key in (BINARY, "hash", "set"):
         source.expire(key, 1000)
     with redis_gateway(nodes.addresses, "--db", "0=moved", "--create", *PATIENT) as gateway, gateway.client() as copy:
-        for url in (source.url, f"{source.tls_url}?ssl_ca_certs={tmp_path}/crt"):
+        for url in (source.url, f"{source.tls_url}?ssl_ca_certs={tmp_path}/ca.crt"):
             assert load(nodes, url, "--ks", "moved", code=0).stdout.startswith("5 keys loaded")
             for key in source.scan_iter():
                 read = {b"string": "GET", b"hash": "HGETALL", b"set": "SMEMBERS"}[source.type(key)]
@@ -112,6 +109,7 @@ def test_each_mistake_gets_its_remedy_and_never_shows_the_password(nodes, source
         source.url + "99": "check the database number",
         source.url + "?decode_responses=1": "unknown option",
         source.tls_url: "ssl_ca_certs",
+        source.tls_url.replace("127.0.0.1", "localhost") + f"?ssl_ca_certs={tmp_path}/ca.crt": "Hostname mismatch",
         source.tls_url + "?ssl_ca_certs=missing": "ssl_ca_certs",
         str(tmp_path / "dump.rdb"): "kvbus load redis://",
     }.items():
@@ -170,3 +168,20 @@ def test_server_that_is_loading_its_data_asks_for_patience(nodes, source, tmp_pa
     with running(["redis-server", *options.split()], cwd=tmp_path) as server:
         assert any("Loading RDB" in line for line in server.stdout)
         assert "wait until it has loaded" in load(nodes, f"redis://127.0.0.1:{port}/0", code=1).stderr
+
+
+def test_hash_whose_fields_expire_is_skipped(source, monkeypatch):
+    """The replies of Redis 7.4 about the TTLs of fields are injected, because the server may be older."""
+    source.hset("session", mapping={"user": "anna", "token": "t"})
+    source.hset("profile", "name", "Anna")
+    replies = {
+        ("INFO",): b"db2:keys=2,expires=0,avg_ttl=0,subexpiry=1",
+        ("HPTTL", b"session", "FIELDS", 2, b"user", b"token"): [-1, 600_000],
+        ("HPTTL", b"profile", "FIELDS", 1, b"name"): [-1],
+    }
+    with closing(RedisServer(source.url)) as server:
+        real = server.pipeline
+        monkeypatch.setattr(server, "pipeline", lambda commands: [*map(replies.get, commands, real(commands))])
+        (reader := RedisSource(server, Target("k", True, 1024, 1 << 20, 1 << 20))).describe()
+        assert [record.key for chunk in reader.chunks() for record in chunk] == [b"profile"]
+    assert [group.largest for group in reader.skipped.values()] == [[(2, b"session")]]

@@ -199,7 +199,7 @@ def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cl
     def dump(name):
         records = [json.loads(line) for line in run_on(cluster, "dump", "--ks", name).stdout.splitlines()]
         return [
-            {field: each[field] for field in each if field not in ("ttl_ms", "dumped_at_ms")}
+            {field: each[field] for field in each if field not in ("ttl_ms", "dumped_at_ms", "dumped_from")}
             for each in records
             if "key" in each
         ]

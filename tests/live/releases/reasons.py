@@ -35,7 +35,15 @@ class ContextBreak(Break):
         return super().explains(row, before, now) and before.replace('"ctx": "NoneType"', '"ctx": "bytes"') == now
 
 
+class DumpBreak(Break):
+    """A break after which the records of a dump differ only in naming their keyspace."""
+
+    def explains(self, row, before, now):
+        return super().explains(row, before, now) and before == re.sub(r', "dumped_from": "\w+"', "", now)
+
+
 REASONS = [
+    DumpBreak("kvbus dump", "", "", "Each record of a dump names its keyspace"),
     ContextBreak("", "", "", "A write with the context of a CP reply is conditional"),
     Break(r"bank: collection\.page\(", r'\{"items"', "raises BadRequest", "A page of one hash tag must be sorted"),
 ]

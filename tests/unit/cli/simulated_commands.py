@@ -13,7 +13,7 @@ from kvbus.cli.transfer import dump, load
 
 def connect_commands(cluster, monkeypatch):
     @contextmanager
-    def connected(options, name="default", routing="direct"):
+    def connected(options, name="default", routing="direct", retry_writes=False):
         with cluster.client("n1", keyspace=name) as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 

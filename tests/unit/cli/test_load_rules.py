@@ -42,19 +42,60 @@ def dumps(world, tmp_path):
     return lines
 
 
+@pytest.fixture
+def old_dumps(dumps):
+    """Return the lines of dumps as releases up to 0.11 wrote them, in which only the first line names the keyspace."""
+    return {name: [line.replace(f', "dumped_from": "{name}"', "") for line in lines] for name, lines in dumps.items()}
+
+
 def counts(world):
     return [len(list(world.client(keyspace=name).scan())) for name in NAMES]
 
 
-def test_each_dump_goes_to_the_keyspace_that_it_names(world, load, dumps):
+@pytest.mark.parametrize("fixture", ["dumps", "old_dumps"])
+def test_each_dump_goes_to_the_keyspace_that_it_names(world, load, request, fixture):
+    dumps = request.getfixturevalue(fixture)
     load("".join(dumps["shop"]))
     assert counts(world) == [0, 3, 0]
     load("".join(dumps["bank"] + dumps["default"] + dumps["shop"]))
     assert [json.loads(world.client(keyspace=name).get("b").value) for name in NAMES] == [*NAMES]
 
 
-def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, dumps):
-    shop, bank, plain = dumps["shop"], dumps["bank"], ['{"key": "x", "value": "1"}\n']
+@pytest.mark.parametrize("name", ["dump.jsonl", "dump.csv"])
+def test_each_record_of_a_dump_returns_to_its_keyspace(world, load, tmp_path, name):
+    (client := world.client(keyspace="shop")).put_many({"a": "1", "b": "2", "c": b"\xff", "d": "4"})
+    kvbus("dump", "--ks", "shop", "--output", tmp_path / name)
+    client.delete_many([*"abcd"])
+    lines = (tmp_path / name).read_text().splitlines(keepends=True)
+    header, lines = "".join(lines[:-4]), lines[-4:]
+    for line in lines:
+        load(header + line, "--partial")
+    assert counts(world) == [0, 4, 0]
+    load(header + lines[1], "--ks", "bank")
+    assert counts(world) == [0, 4, 1]
+
+
+def test_sorted_dumps_return_to_their_keyspaces(world, load, dumps):
+    load("".join(sorted(dumps["shop"] + dumps["default"] + dumps["bank"], reverse=True)))
+    assert [json.loads(world.client(keyspace=name).get("b").value) for name in NAMES] == [*NAMES]
+
+
+def test_added_record_belongs_only_to_a_dump_that_surrounds_it(world, load, dumps):
+    first, middle, last = dumps["shop"]
+    added = '{"key": "x", "value": "1"}\n'
+    for text in (middle + added, added + middle, first + middle + last + added):
+        assert "--ks" in load(text, code=1)
+    load(first + middle + added + last)
+    assert counts(world) == [0, 4, 0]
+
+
+def test_plain_dump_names_no_keyspace(world):
+    world.client(keyspace="shop").put("a", "1")
+    assert kvbus("dump", "--ks", "shop", "--plain").startswith('{"key": "a", "value": "1"}\n')
+
+
+def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, old_dumps):
+    shop, bank, plain = old_dumps["shop"], old_dumps["bank"], ['{"key": "x", "value": "1"}\n']
     for lines in (shop[::-1], shop[1:], bank[:1] + shop, bank + plain, bank + shop[1:], ["x" + shop[0], *shop[1:2]]):
         for options in ((), ("--partial",)):
             assert "--ks" in load("".join(lines), *options, code=1)
@@ -66,9 +107,9 @@ def test_records_whose_dump_is_uncertain_need_a_keyspace(world, load, dumps):
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_large_dump_without_its_first_line_writes_nothing(world, dumps, tmp_path, monkeypatch, pack):
+def test_large_dump_without_its_first_line_writes_nothing(world, old_dumps, tmp_path, monkeypatch, pack):
     monkeypatch.setattr("kvbus.transfer.bulk_writer._CHUNK_RECORDS", 1)
-    (file := tmp_path / "file").write_bytes(pack("".join(dumps["shop"][1:]).encode()))
+    (file := tmp_path / "file").write_bytes(pack("".join(old_dumps["shop"][1:]).encode()))
     assert "--ks" in kvbus("load", file, code=1)
     assert counts(world) == [0, 0, 0]
     file.write_bytes(pack(b'{"key": "a", "value": "dump_info"}\n{"key": "b", "value": ""}\n'))
@@ -115,8 +156,29 @@ def test_collection_gets_a_string_only_in_the_form_that_was_meant(world, load, o
     assert dict(world.client().collection("c/").items()) == expected
 
 
-def test_cells_that_a_collection_cannot_read_are_counted(load):
-    assert "are not JSON: 1;" in load('key,value\na,dark\nb,"""dark"""\nc,100\n', "--collection", "c/")
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("key,value\na,1\nb,dark\n", "--strings text"),
+        ("key,value\na,1\nb,null\n", "cannot hold null"),
+        ('{"a": 1, "b": null}', "cannot hold null"),
+        ('[{"key": "a", "value": 1}, {"key": "b", "value_b64": "/w=="}]', "without --collection"),
+        ('[{"key": "a", "value": 1}, {"key": "b", "members": ["x"]}]', "without --collection"),
+    ],
+)
+def test_value_that_a_collection_cannot_read_is_skipped(world, load, text, reason):
+    assert reason in load(text, "--collection", "c/", code=1)
+    assert [entry.key for entry in world.client().scan()] == [b"c/a"]
+
+
+@pytest.mark.parametrize(("option", "expiring"), [("--lease-ttl-ms", [False, True]), ("--ttl-ms", [True, True])])
+def test_leased_key_is_never_stored_without_a_ttl(world, load, option, expiring):
+    entries = [{"key": "YQ==", "value": "eA==", "mod_revision": 2}, {"key": "Yg==", "mod_revision": 2, "lease": 7}]
+    export = json.dumps({"header": {"revision": 2}, "kvs": entries})
+    assert "--lease-ttl-ms" in load(export, code=1)
+    assert counts(world) == [1, 0, 0]
+    load(export, option, "60000")
+    assert [world.client().get(key, with_ttl=True).ttl_ms is not None for key in "ab"] == expiring
 
 
 @pytest.mark.parametrize("header", ["key,value", "key,value,ttl_ms"])

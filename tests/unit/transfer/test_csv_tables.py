@@ -1,6 +1,7 @@
 """CSV input with custom column names and encodings, and the CSV output of ``kvbus dump``."""
 
 import csv
+import re
 from io import BufferedReader, BytesIO, StringIO
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
-from kvbus.transfer.csv_tables import Columns, Entry, table_rows
+from kvbus.transfer.csv_tables import Columns, Entry, Quotes, table_rows
 from kvbus.transfer.file_formats import entries
 from kvbus.transfer.records import DUMP_FIELDS, FIELDS, KEYSPACE, BadRecord, DumpInfo, Record, Version
 
@@ -76,12 +77,19 @@ def test_key_in_spreadsheet_scientific_notation_is_rejected(key: str) -> None:
     assert (line, "a spreadsheet has shortened" in str(problem)) == (2, True)
 
 
-@pytest.mark.parametrize("text", ["60000", "60000.0", "60000.00", " 60000 "])
+@pytest.mark.parametrize(
+    "text", ["60000", "60000.0", "60000,00", " 60000 ", "60 000", "60_000", "60\xa0000", "60'000", "60,000.00"]
+)
 def test_ttl_is_a_whole_number(text: str) -> None:
     assert read(f"key;value;ttl_ms\na;x;{text}\n") == [(2, Record(b"a", (Version(b"x", 60_000),)))]
 
 
-@pytest.mark.parametrize("text", ["60.000", "60,000", "60 000", "1,234,567", "6E+04", "1.5", "0", "x"])
+@pytest.mark.parametrize("text", ["86,400,000", "86.400.000", "86.400.000,00", "86 400 000"])
+def test_several_separators_in_a_ttl_are_no_decimal_marks(text: str) -> None:
+    assert read(f"key;value;ttl_ms\na;x;{text}\n") == [(2, Record(b"a", (Version(b"x", 86_400_000),)))]
+
+
+@pytest.mark.parametrize("text", ["60.000", "60,000", "60 00", "1,000,00", "1,234.567", "6E+04", "1.5", "0", "x"])
 def test_any_other_ttl_is_refused_with_its_cell(text: str) -> None:
     [(line, problem)] = read(f"key;value;ttl_ms\na;x;{text}\n")
     assert line == 2
@@ -97,7 +105,9 @@ infos = st.sampled_from([None, DumpInfo({"a": {"mode": "ap", "r": 2, "w": "quoru
 
 @given(
     st.lists(
-        st.builds(Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1), times, infos)
+        st.builds(
+            Record, keys, st.lists(versions, min_size=1).map(tuple), st.text("ab", min_size=1), times, infos, st.none()
+        )
     )
 )
 def test_records_round_trip_through_csv(records: list[Record]) -> None:
@@ -138,10 +148,7 @@ def test_harmless_text_stays_readable(text: str) -> None:
 def test_unclosed_quote_is_reported_at_its_opening_line() -> None:
     whole, (line, problem) = read('key,value\na,1\nb,"2\nc,3\n')
     assert whole == (2, Record(b"a", (Version(b"1", None),)))
-    assert (line, str(problem)) == (
-        3,
-        "a quote is opened here and never closed; close it, or check whether the file is truncated",
-    )
+    assert (line, str(problem).partition(";")[0]) == (3, "a quote is opened here and never closed")
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|", ", "])
@@ -160,3 +167,48 @@ def test_rest_of_an_oversized_cell_is_not_read_as_rows(monkeypatch) -> None:
     finally:
         csv.field_size_limit(limit)
     assert (line, "a cell exceeds 20 characters" in str(problem)) == (2, True)
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
+@pytest.mark.parametrize("header", ["key\tvalue", "key\tvalue\tttl_ms"])
+def test_quote_that_would_swallow_rows_needs_an_option(separator: str, header: str) -> None:
+    table = f'{header}\na\t"Quiet fan\n\nb\tPump\nc\tPipe 12"\nd\tValve\n'.replace("\t", separator)
+    (line, problem), last = read(table)
+    assert (line, last) == (2, (6, Record(b"d", (Version(b"Valve", None),))))
+    assert re.search("continues to line 5.*--quotes text", str(problem))
+    as_text = {"a": '"Quiet fan', "b": "Pump", "c": 'Pipe 12"', "d": "Valve"}
+    assert pairs(read(table, Columns(quotes=Quotes.TEXT))) == as_text
+    assert list(pairs(read(table, Columns(quotes=Quotes.QUOTING)))) == ["a", "d"]
+
+
+def test_ordinary_cell_with_a_line_break_needs_no_option() -> None:
+    assert pairs(read('key,value,ttl_ms\na,"Main St 1\nOslo",\nb,"x\ny"\n')) == {"a": "Main St 1\nOslo", "b": "x\ny"}
+
+
+def test_cell_of_a_dump_may_look_like_rows() -> None:
+    record = Record(b"k", (Version(b"a,b,c,d,e\nf,g", None),))
+    table = f"{','.join(FIELDS)}\n{table_rows(FIELDS, [record])}"
+    assert [line.count(",") for line in table.splitlines()] == [5, 5, 5]
+    assert read(table) == [(2, record)]
+
+
+def test_untitled_column_is_skipped_on_request() -> None:
+    table = ",key,value\n0,a,Pump\n"
+    assert "--skip-others" in str(read(table)[0][1])
+    assert pairs(read(table, Columns(skips_others=True))) == {"a": "Pump"}
+    assert "has no column header" in str(read(",key,value\n0,a,2,5\n", Columns(skips_others=True))[0][1])
+
+
+@pytest.mark.parametrize("above", ["# note\n" * 50, "\n" * 50, "Title\n" + "# columns: id, key, value\n\n" * 20])
+def test_comments_and_blank_lines_do_not_hide_the_header(above: str) -> None:
+    found = read(f"{above}key,value\na,1\n", Columns(skips_others=True))
+    assert found == [(above.count("\n") + 2, Record(b"a", (Version(b"1", None),)))]
+
+
+def test_header_may_begin_with_a_number_sign() -> None:
+    assert pairs(read("#,key,value\n1,a,x\n2,b,y\n", Columns(skips_others=True))) == {"a": "x", "b": "y"}
+
+
+def test_limit_of_the_search_for_the_header_is_named() -> None:
+    with pytest.raises(ConfigError, match="no column in the first 10 rows is called 'SKU'"):
+        read("note\n" * 10 + "SKU,value\n", Columns("SKU"))

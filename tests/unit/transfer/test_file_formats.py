@@ -1,7 +1,11 @@
 """The input files of ``kvbus load``: formats, encodings and errors."""
 
+import bz2
 import gzip
 import json
+import lzma
+import tracemalloc
+from compression import zstd
 from contextlib import suppress
 from io import BufferedReader, BytesIO
 
@@ -11,6 +15,7 @@ from hypothesis import strategies as st
 
 from kvbus.errors import ConfigError
 from kvbus.system.text_files import opened_text
+from kvbus.transfer.compression import decompressed
 from kvbus.transfer.csv_tables import Columns
 from kvbus.transfer.file_formats import bounded_lines, entries
 from kvbus.transfer.records import KNOWN, BadRecord, Record, Version, record_line
@@ -23,7 +28,7 @@ def read(content: bytes) -> tuple[list[tuple[str, str, int | None]], dict[int, s
     """Return the file's pairs, and its problems by line."""
     found: list[tuple[str, str, int | None]] = []
     problems: dict[int, str] = {}
-    for line, entry in entries(bounded_lines(opened_text(BufferedReader(BytesIO(content))))):
+    for line, entry in entries(bounded_lines(opened_text(decompressed(BufferedReader(BytesIO(content)))))):
         if isinstance(entry, BadRecord):
             problems[line] = str(entry)
         else:
@@ -185,8 +190,7 @@ def test_truncated_file_is_reported() -> None:
         (b"key,value,colour\na,1,red\n", "unknown column 'colour'"),
         (b"PK\x03\x04" + bytes(99), "save it as CSV"),
         (bytes(8) + b"\x04" + bytes(7) + b"\xed\xda\x0c\xed", "snapshot of etcd.*etcdctl get"),
-        (b'{"Shop": [{"PutRequest": {"Item": {"id": {"S": "a"}}}}]}', "DynamoDB's batch-write-item.*jq"),
-        (b'{"Items": [{"id": {"S": "a"}}], "Count": 1, "ScannedCount": 1}', "DynamoDB's scan.*jq"),
+        (b'{"Items": [], "Count": 0, "ScannedCount": 0}', "wraps a list of documents in 'Items'"),
     ],
 )
 def test_file_in_an_unknown_format_is_rejected_entirely(content: bytes, reason: str) -> None:
@@ -322,3 +326,75 @@ def test_document_has_its_own_limit(low_limits):
 @pytest.mark.parametrize("field", ["value", "value_b64"])
 def test_value_that_no_keyspace_accepts_is_a_bad_line(field):
     assert "more than 1 MiB" in read(json.dumps({"key": "a", field: "x" * (2 << 20)}).encode())[1][1]
+
+
+@pytest.mark.parametrize("module", [gzip, bz2, lzma, zstd])
+def test_compression_is_recognised_and_its_corruption_reported(module):
+    packed = module.compress(b"".join(b'{"key": "%d", "value": "1"}\n' % number for number in range(10)))
+    assert len(read(packed + packed)[0]) == 20
+    found, problems = read(packed + packed[:-5])
+    assert len(found) >= 10
+    assert "corrupt from this line on" in str(problems)
+    with pytest.raises(ConfigError, match="cannot be decompressed"):
+        read(packed[:11])
+
+
+@pytest.mark.parametrize("position", [0, 1])
+def test_blank_lines_are_counted_but_not_kept(position):
+    lines = ['{"key": "a", "value": "1"}\n', '{"key": "b", "value": "2"}\n']
+    lines.insert(position, "\r\n" * 50_000)
+    content = "".join([*lines, "bad"]).encode()
+    tracemalloc.start()
+    try:
+        found, problems = read(content)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (len(found), list(problems)) == (2, [50_003])
+    assert peak_bytes < 1_000_000
+
+
+DOCUMENTS = [{"_id": "a", "stock": 3}, {"_id": "b", "stock": 0}]
+ITEMS = [{"_id": {"S": "a"}, "stock": 3}, {"_id": {"S": "b"}, "stock": 0}]
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "documents"),
+    [
+        (
+            {"total_rows": 2, "offset": 0, "rows": [{"id": "x", "key": "x", "doc": each} for each in DOCUMENTS]},
+            DOCUMENTS,
+        ),
+        ({"took": 1, "_shards": {"total": 1}, "hits": {"total": {"value": 2}, "hits": DOCUMENTS}}, DOCUMENTS),
+        ({"data": DOCUMENTS, "links": [{"href": "next"}]}, DOCUMENTS),
+        ({"Items": ITEMS, "Count": 2, "ScannedCount": 2}, ITEMS),
+        ({"RequestItems": {"Shop": [{"PutRequest": {"Item": each}} for each in ITEMS]}}, ITEMS),
+    ],
+)
+def test_wrapped_documents_are_no_map_and_load_with_their_key(wrapper, documents):
+    lines = json.dumps(wrapper, indent=1).splitlines(keepends=True)
+    with pytest.raises(ConfigError, match=r"wraps a list of documents.*--key"):
+        next(entries(lines))
+    found = {record.key: json.loads(record.versions[0].value) for _, record in entries(lines, Columns("_id"))}
+    assert found == dict(zip((b"a", b"b"), documents, strict=True))
+    with pytest.raises(ConfigError, match="have no field 'sku'"):
+        next(entries(lines, Columns("sku")))
+
+
+def test_list_of_documents_is_never_guessed():
+    with pytest.raises(ConfigError, match="several places have the field '_id': users, posts"):
+        next(entries([json.dumps({"users": DOCUMENTS, "posts": DOCUMENTS})], Columns("_id")))
+    order = json.dumps({"lines": DOCUMENTS}) + "\n"
+    assert [type(entry) for _, entry in entries([order, order], Columns("_id"))] == [BadRecord] * 2
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"tags": ["a", "b"], "empty": [], "limit": 5},
+        {"anna": {"orders": DOCUMENTS}, "bob": {"orders": []}},
+        {f"cart/{number}": DOCUMENTS for number in range(21)},
+    ],
+)
+def test_values_of_a_map_may_hold_lists(members):
+    assert {key: json.loads(value) for key, value, _ in read(json.dumps(members).encode())[0]} == members
