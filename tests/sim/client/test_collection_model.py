@@ -116,8 +116,9 @@ class Model:
             try:
                 found, is_sorted = await self.pages(parts, limit, order), True
             except BadRequest as error:
-                assert "placement" in str(error)  # noqa: PT017
-                return
+                if "placement" in str(error):
+                    return
+                raise
         elif method == "page":
             found = await self.pages(parts, limit, order)
         elif is_sorted and rng.random() < 0.5:

@@ -14,7 +14,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from itertools import product
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import pydantic
@@ -42,6 +42,9 @@ from pydantic import (
 
 from kvbus import ConfigError, InvalidValue
 from kvbus.client.values.json_codec import JsonCodec
+
+if TYPE_CHECKING:
+    from logging import Logger
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -594,7 +597,7 @@ def test_a_class_that_was_defined_again_is_named_as_the_cause(define):
 def test_a_hook_runs_again_although_an_annotation_exists_only_for_type_checkers():
     @dataclass
     class Cart:
-        log: ClassVar[Logger]  # noqa: F821
+        log: ClassVar[Logger]
         price: int
         tip: int = field(init=False, default=0)
         total: int = field(init=False, default=0)
