@@ -29,6 +29,7 @@ def payload(kind, keys, second, third, number):
     [
         (Gets(*COMMON, [b"a", b"b"]), 0x23, ("get", [b"a", b"b"], [None, None], [None, None], 0)),
         (Gets(*COMMON, [b"a"], True), 0x23, ("get", [b"a"], [b"life"], [None], 0)),
+        (Gets(*COMMON, [b"a"], True, True), 0x23, ("get", [b"a"], [b"life"], [b"at"], 0)),
         (Scan(*COMMON, b"a", b"p", 10, 4), 0x23, ("scan", [b"a"], [b"p"], [b"+10"], 3)),
         (OrderedScan(*COMMON, b"a", b"z", 5, False), 0x23, ("scan", [b"a"], [b"z"], [b">5"], 0)),
         (OrderedScan(*COMMON, b"a", b"z", 5, True), 0x23, ("scan", [b"a"], [b"z"], [b"<5"], 0)),
