@@ -7,7 +7,6 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from operator import call
 from os import urandom
 from typing import Any
 
@@ -24,13 +23,14 @@ from kvbus.client.api.options import to_bytes
 from kvbus.client.url import parse_url
 from kvbus.contrib.chords import Chord
 from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
-from kvbus.contrib.outages import FAILOVER_SECONDS, logger, through_failover
+from kvbus.contrib.outages import FAILOVER_SECONDS, OUTAGES, logger, through_failover
 from kvbus.contrib.split_values import SplitValues
-from kvbus.errors import ConfigError, TooLarge
+from kvbus.errors import ConfigError, Conflict, TooLarge
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _read_seconds = ContextVar("kvbus_read_seconds", default=0.0)
 _may_split = ContextVar("kvbus_may_split", default=True)
+_write_id: ContextVar[bytes | None] = ContextVar("kvbus_write_id", default=None)
 _WORKFLOW_FIELDS = ("chain", "callbacks", "chord", "group", "children", "parent_id")
 """The fields of a task's request that relate it to other tasks. The last task of a chain has only a ``parent_id``."""
 
@@ -118,7 +118,8 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
             EncodeError: A task's result is too large and may not be split. Celery then records a failure.
         """
         try:
-            self._values.set(key, to_bytes(value, "value"), _ttl_ms(self.expires), may_split=_may_split.get())
+            stored, ttl_ms = to_bytes(value, "value"), _ttl_ms(self.expires)
+            self._values.set(key, stored, ttl_ms, may_split=_may_split.get(), write_id=_write_id.get())
         except TooLarge as error:
             advice = "to store it in parts, set split_results in result_backend_transport_options"
             raise EncodeError(f"kvbus cannot store the result: {error}; {advice}") from error
@@ -129,7 +130,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Args:
             key: The key.
         """
-        self._values.delete(key)
+        self._values.delete(key, _write_id.get())
 
     def incr(self, key: bytes) -> int:
         """Increment a counter of Celery's own chord step, and return the count.
@@ -149,6 +150,20 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """
         if ttl_ms := _ttl_ms(value):
             self._values.touch(key, ttl_ms)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """Return whether ``result_backend_always_retry`` repeats a call that has failed with an error.
+
+        Args:
+            exc: The error.
+        """
+        return isinstance(exc, (*OUTAGES, Conflict))
+
+    def _ensure_retryable(self, *args: Any, **kwargs: Any) -> Any:
+        """Give all attempts of a call's one write the same id, so that a delayed attempt cannot undo a later write."""
+        backend: Any = super()
+        with _write_id.set(urandom(ID_BYTES)):
+            return backend._ensure_retryable(*args, **kwargs)
 
     def wait_for(self, task_id: str, timeout: float | None = None, *args: Any, **kwargs: Any) -> Any:
         """Wait for a task's result. An outage ends the wait only if it lasts for ``timeout`` or for a minute."""
@@ -234,8 +249,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
                     results = header.join_native(timeout=self.app.conf.result_chord_join_timeout)
             else:
                 results = [self._unpack(part) for part in parts]
-            # Celery 5.7 can repeat a publication that the broker has failed.
-            getattr(self.app.amqp, "_retry_publish", call)(body.delay, results)
+            self.app.amqp._retry_publish(body.delay, results)
         except Exception as error:
             logger.exception("the body %s of a chord cannot be started", body.id)
             return backend.chord_error_from_stack(
@@ -259,8 +273,7 @@ class KvbusBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _chord(self, group_id: str) -> Chord:
         backend: Any = self
         counter, prefix = backend.get_key_for_chord(group_id), backend.get_key_for_chord(f"{{{group_id}}}/")
-        # Celery 5.7 has a separate setting for the TTL of chords.
-        return Chord(self._client, self._values, counter, prefix, _ttl_ms(getattr(self, "chord_expires", self.expires)))
+        return Chord(self._client, self._values, counter, prefix, _ttl_ms(backend.chord_expires))
 
 
 def _ttl_ms(seconds: float | None) -> int | None:

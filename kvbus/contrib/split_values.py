@@ -41,10 +41,15 @@ class SplitValues:
         """Return the value of each key, or None if it has none."""
         return [self._whole(key, reply.value) for key, reply in zip(keys, self.read(keys), strict=True)]
 
-    def set(self, key: bytes, value: bytes, ttl_ms: int | None, *, may_split: bool = True) -> None:
-        """Store a value. Without ``may_split``, a value above the keyspace's limit raises ``TooLarge``."""
+    def set(
+        self, key: bytes, value: bytes, ttl_ms: int | None, *, may_split: bool = True, write_id: bytes | None = None
+    ) -> None:
+        """Store a value. Without ``may_split``, a value above the keyspace's limit raises ``TooLarge``.
+
+        A caller that repeats the call after an error must pass the same ``write_id`` each time.
+        """
         try:
-            self._replace(key, value, ttl_ms)
+            self._replace(key, value, ttl_ms, write_id)
         except TooLarge:
             if not may_split:
                 raise
@@ -55,21 +60,21 @@ class SplitValues:
             put_many = partial(self._client.put_many, ttl_ms=ttl_ms and ttl_ms + _EXTRA_TTL_MS, raise_on_error=True)
             for start in range(0, len(items), step):
                 through_failover(partial(put_many, items[start : start + step]))
-            self._replace(key, manifest, ttl_ms)
+            self._replace(key, manifest, ttl_ms, write_id)
 
-    def delete(self, key: bytes) -> None:
-        self._replace(key, None, None)
+    def delete(self, key: bytes, write_id: bytes | None = None) -> None:
+        self._replace(key, None, None, write_id)
 
     def touch(self, key: bytes, ttl_ms: int) -> None:
         for part in _part_keys(key, through_failover(lambda: self._client.get(key)).value):
             through_failover(partial(self._client.touch, part, ttl_ms + _EXTRA_TTL_MS))
         through_failover(lambda: self._client.touch(key, ttl_ms))
 
-    def _replace(self, key: bytes, stored: bytes | None, ttl_ms: int | None) -> None:
+    def _replace(self, key: bytes, stored: bytes | None, ttl_ms: int | None, write_id: bytes | None) -> None:
         """Write or delete a key, and delete the parts of its previous value."""
         write: dict[str, Any] = {"delete": [key]} if stored is None else {"put": {key: (stored, ttl_ms)}}
         # With an idempotency key, an attempt that has timed out cannot overwrite a later value.
-        reply = through_failover(partial(self._client.txn, get=[key], id=urandom(ID_BYTES), **write))
+        reply = through_failover(partial(self._client.txn, get=[key], id=write_id or urandom(ID_BYTES), **write))
         # A replayed transaction reads the new value. The earlier parts are then left to their TTL.
         if not reply.replayed and (parts := _part_keys(key, reply.reads[0].value)):
             through_failover(lambda: self._client.delete_many(parts, raise_on_error=True))

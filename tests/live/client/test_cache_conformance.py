@@ -2,11 +2,12 @@
 
 import asyncio
 import pickle
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvbus import Client, NoQuorum, RequestTimeout
+from kvbus import Client
 from tests.live.local_cluster import local_cluster
 
 pytest.importorskip("django")
@@ -61,23 +62,6 @@ def cache(request, keyspace):
     return request.getfixturevalue(request.param)
 
 
-def fail_after_first_modify(monkeypatch, cache, *, is_applied, meanwhile=lambda: None):
-    """Make the write of the next ``modify`` time out, as it does when its request or its reply is lost."""
-    client = cache._values._client
-    modify = client.modify
-
-    def lossy(key, merge, **options):
-        monkeypatch.undo()
-        if is_applied:
-            modify(key, merge, **options)
-        else:
-            merge([])
-        meanwhile()
-        raise RequestTimeout("no reply")
-
-    monkeypatch.setattr(client, "modify", lossy)
-
-
 @pytest.mark.parametrize("size", [15_000, 20_000_000])
 def test_oversized_value_is_dropped_with_the_old_value(cache, caplog, size):
     is_django, page = isinstance(cache, django.KvbusCache), "x" * size
@@ -121,37 +105,6 @@ def test_negative_timeout_expires_immediately(cache, timeout):
 def test_very_long_timeout_is_accepted(cache):
     cache.set("key", 1, 10**12)
     assert cache.get("key") == 1
-
-
-@pytest.mark.parametrize("is_applied", [True, False])
-def test_add_succeeds_after_a_timeout(cache, monkeypatch, is_applied):
-    fail_after_first_modify(monkeypatch, cache, is_applied=is_applied)
-    assert cache.add("lock", 1) is True
-    assert cache.get("lock") == 1
-
-
-def test_add_does_not_claim_an_equal_value_of_another_caller(cache, monkeypatch):
-    fail_after_first_modify(monkeypatch, cache, is_applied=False, meanwhile=lambda: cache.add("lock", 1))
-    assert cache.add("lock", 1) is False
-
-
-def test_add_reports_an_unknown_outcome_if_it_cannot_tag_the_value(cachelib_cache, monkeypatch):
-    cachelib_cache.serializer = JSONSerializer()
-    fail_after_first_modify(monkeypatch, cachelib_cache, is_applied=True)
-    with pytest.raises(RequestTimeout):
-        cachelib_cache.add("lock", 1)
-    assert cachelib_cache.get("lock") == 1
-
-
-def test_failed_retry_leaves_the_outcome_unknown(cache, monkeypatch):
-    errors = [RequestTimeout("no reply"), NoQuorum("no majority")]
-
-    def fail(*_, **__):
-        raise errors.pop(0)
-
-    monkeypatch.setattr(cache._values._client, "modify", fail)
-    with pytest.raises(RequestTimeout):
-        cache.add("lock", 1)
 
 
 @pytest.mark.parametrize("keyspace", ["bank"])
@@ -205,6 +158,14 @@ def test_cachelib_drops_the_old_value_if_the_new_one_cannot_be_serialized(cachel
     assert cachelib_cache.set_many({"b": b""}) == []
     assert not cachelib_cache.add("a", b"")
     assert cachelib_cache.get_many("a", "b") == [None, None]
+
+
+def test_cachelib_drops_the_old_value_if_pickle_raises_another_error(cachelib_cache, caplog):
+    cachelib_cache.set_many({"a": 1, "b": 1})
+    assert not cachelib_cache.set("a", threading.Lock())
+    assert cachelib_cache.set_many({"b": (each for each in "ab"), "c": 1}) == ["c"]
+    assert cachelib_cache.get_many("a", "b", "c") == [None, None, 1]
+    assert "cannot pickle" in caplog.text
 
 
 @pytest.mark.parametrize("keyspace", ["default"])

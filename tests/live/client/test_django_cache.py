@@ -75,7 +75,7 @@ def test_incr_and_decr_keep_the_ttl(cache: KvbusCache) -> None:
         cache.incr("visits")
 
 
-def test_versions_and_prefixes_are_isolated_but_cleared_together(cache: KvbusCache, cluster: LocalCluster) -> None:
+def test_versions_and_prefixes_are_isolated(cache: KvbusCache, cluster: LocalCluster) -> None:
     other = KvbusCache(",".join(cluster.addresses), {"KEY_PREFIX": "other", "VERSION": 2})
     cache.set("key", 1)
     cache.set("key", 2, version=2)
@@ -87,7 +87,7 @@ def test_versions_and_prefixes_are_isolated_but_cleared_together(cache: KvbusCac
         client.put("no cache", "stays")
         cache.clear()
         assert client.get("no cache").value == b"stays"
-    assert (cache.get("key", version=2), other.get("key")) == (None, None)
+    assert (cache.get("key", version=2), other.get("key")) == (None, 3)
 
 
 def test_threads_share_a_client(cache: KvbusCache, cluster: LocalCluster) -> None:

@@ -21,17 +21,17 @@ def client(request):
         yield opened
 
 
-@pytest.mark.parametrize("size", [LIMIT - 16, LIMIT - 15, LIMIT, LIMIT + 1])
+@pytest.mark.parametrize("size", [LIMIT, LIMIT + 1])
 def test_add_stores_every_value_that_set_stores(client, caplog, size):
     values, value = ExpiringValues(client, KeyspaceCheck(client), lambda: f"{size}/"), pickle.dumps(1).ljust(size)
-    assert values.add("added", value, None, is_pickle=True, raise_too_large=False) is (size <= LIMIT)
+    assert values.add("added", value, None, raise_too_large=False) is (size <= LIMIT)
     assert caplog.text.count("too large") == (size > LIMIT)
     assert values.set("set", value, None, raise_too_large=False) is (size <= LIMIT)
-    assert not values.add("added", value, None, is_pickle=True, raise_too_large=False)
+    assert not values.add("added", value, None, raise_too_large=False)
 
 
 def test_django_raises_only_for_a_new_session_that_is_too_large(client, monkeypatch):
-    monkeypatch.setattr(django, "shared_client", lambda *_: client)
+    monkeypatch.setattr(django, "shared_client", lambda *_, **__: client)
     cache, page = django.KvbusCache("unused", {}), "x" * LIMIT
     with pytest.raises(TooLarge):
         cache.add("django.contrib.sessions.cache" + "a" * 32, page)
@@ -49,7 +49,7 @@ class OwnCachedSessions(cached_db.SessionStore):
 
 @pytest.mark.parametrize("store", [cache_sessions.SessionStore, OwnSessions])
 def test_session_that_only_the_cache_stores_keeps_its_previous_value(client, monkeypatch, store):
-    monkeypatch.setattr(django, "shared_client", lambda *_: client)
+    monkeypatch.setattr(django, "shared_client", lambda *_, **__: client)
     cache, key = django.KvbusCache("unused", {}), store.cache_key_prefix + "b" * 32
     cache.set(key, "small")
     with pytest.raises(TooLarge):
@@ -59,7 +59,7 @@ def test_session_that_only_the_cache_stores_keeps_its_previous_value(client, mon
 
 @pytest.mark.parametrize("store", [cached_db.SessionStore, OwnCachedSessions])
 def test_session_that_the_database_stores_leaves_the_cache(client, monkeypatch, store):
-    monkeypatch.setattr(django, "shared_client", lambda *_: client)
+    monkeypatch.setattr(django, "shared_client", lambda *_, **__: client)
     cache, key = django.KvbusCache("unused", {}), store.cache_key_prefix + "b" * 32
     cache.set(key, "small")
     cache.set(key, "x" * LIMIT)

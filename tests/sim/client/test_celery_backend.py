@@ -12,7 +12,7 @@ from celery.canvas import Signature
 from celery.exceptions import ChordError
 from kombu.exceptions import EncodeError
 
-from kvbus import ClientError
+from kvbus import ClientError, RequestTimeout
 from kvbus.contrib.chords import Chord
 
 KEYSPACES = {"keys": "cp", "tags": {"mode": "cp", "placement": "tags"}}
@@ -174,3 +174,26 @@ def test_a_read_waits_for_one_deadline_or_for_its_timeout(app, kvbus_cluster, ti
     with pytest.raises(ClientError):
         app.AsyncResult("task").get(timeout=timeout)
     assert seconds <= kvbus_cluster.now() - started_at < seconds + 1.5
+
+
+def test_always_retry_outlasts_an_outage_and_repeats_a_write_under_its_id(app, kvbus_cluster, monkeypatch):
+    app.conf.update(result_backend_always_retry=True, result_backend_max_retries=3)
+    backend, ids = app.backend, []
+    txn = backend._client.txn
+
+    def fail_once(**fields):
+        ids.append(fields["id"])
+        reply = txn(**fields)
+        if len(ids) == 1:
+            raise RequestTimeout("no reply")
+        return reply
+
+    monkeypatch.setattr("kvbus.contrib.split_values.through_failover", lambda call, *_: call())
+    monkeypatch.setattr(backend._client, "txn", fail_once)
+    backend.store_result("task", None, "STARTED")
+    backend.store_result("task", 42, "SUCCESS")
+    assert ids[0] == ids[1] != ids[2]
+
+    kvbus_cluster.pause("n1")
+    monkeypatch.setattr(backend, "_sleep", lambda _: kvbus_cluster.resume("n1"))
+    assert app.AsyncResult("task").result == 42
