@@ -3,7 +3,7 @@
 from kvbus_modes.ap.coordinator import typed_rules
 from kvbus_modes.ap.versions import typed
 from kvbus_modes.ap.versions.record import decode_record
-from tests.mutants.planting import Mutant, replace_function, replace_method
+from tests.mutants.planting import Mutant, replace_function
 
 
 def unites_the_siblings() -> None:
@@ -33,9 +33,9 @@ def deletes_a_counter_with_a_tombstone() -> None:
     replace_function(original, write)
 
 
-def makes_no_second_write() -> None:
+def reads_nothing_first() -> None:
     """A removal applies only to the members that its coordinator holds."""
-    replace_method(typed_rules.TypedRules, "repeat", lambda *arguments: None)
+    replace_function(typed_rules.must_read_first, lambda columns: False)
 
 
 _LAG = "tests/sim/operations/test_typed_workload.py::test_removals_hold_while_replicas_lag"
@@ -52,7 +52,5 @@ MUTANTS = [
         deletes_a_counter_with_a_tombstone,
         test="tests/sim/operations/test_typed_workload.py::test_concurrent_increment_does_not_restore_deleted_increments",
     ),
-    Mutant(
-        "removal-not-repeated", "a removal misses an acknowledged add", makes_no_second_write, test=f"{_LAG}[bridge]"
-    ),
+    Mutant("removal-without-read", "a removal misses an acknowledged add", reads_nothing_first, test=f"{_LAG}[bridge]"),
 ]

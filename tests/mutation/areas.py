@@ -81,6 +81,11 @@ AREAS = {
             *_in("sim/cluster", "test_foreign_directories test_rejected_peers test_removed_peers"),
         ),
     ),
+    "rollbacks": Area(
+        files=_in("kvbus/identity", "peer_positions rollback_detector"),
+        tests=(*_in("unit/identity", "test_handshake_rules test_rollback_dates"), "sim/disks/test_stale_records.py"),
+    ),
+    "machines": Area(files=("kvbus/core/topology/shared_machines.py",), tests=("unit/core/test_shared_machines.py",)),
     "losses": Area(
         files=(
             "kvbus/cluster/force_remove.py",

@@ -7,8 +7,10 @@ import pytest
 from kvbus import NoQuorum, RequestTimeout, TooLarge, TypedValue
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
+from kvbus.sim.network import BadLine
 from kvbus.sim.process import Process
 from kvbus_modes.ap import frames
+from kvbus_modes.ap.repair import anti_entropy_frames
 from kvbus_modes.ap.versions.record import decode_record
 from tests.sim.node_requests import ask, refusal
 from tests.sim.restarts import restart, start_with
@@ -87,6 +89,81 @@ def test_stale_coordinator_also_removes_what_it_has_missed(monkeypatch):
     assert (fresh.members("set"), fresh.fields("map")) == ({b"b"}, {b"f": b"new"})
     assert [fresh.get(key).value for key in ("deleted", "replaced", "touched")] == [None, b"1", b"7"]
     assert fresh.get("touched", with_ttl=True).ttl_ms is not None
+
+
+def test_put_replaces_what_its_coordinator_has_missed_although_a_removal_races_with_it():
+    world, replies = started(), []
+    putter, remover, other = world.open_plain_client("n1"), world.open_plain_client("n1"), world.client("n2")
+    world.timeline.run(3)
+    world.rule([("n2", "n1")], BadLine(delay=0.05))
+    world.rule([("n3", "n1")], BadLine(delay=0.01))
+    assert not other.add("tags", "old").degraded
+    putter.ask({"op": "put", "key": b"tags", "value": {"members": [b"new"]}}, replies.append, patience=5)
+    world.timeline.run(0.005)
+    remover.ask({"op": "update", "key": b"tags", "remove": [b"new"]}, replies.append, patience=5)
+    world.timeline.run(1)
+    assert [reply["ok"] and not reply.get("degraded") for reply in replies] == [True, True]
+    assert other.members("tags", cl="all") <= {b"new"}
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "round_trips"),
+    [("add", "a", 1), ("incr", 1, 1), ("put", "v", 2), ("remove", "a", 2), ("set_fields", {"f": "v"}, 2)],
+)
+def test_only_writes_that_remove_something_take_two_round_trips(method, argument, round_trips):
+    world = started()
+    client = world.client("n1")
+    client.get("key")
+    world.rule([("n2", "n1"), ("n3", "n1")], BadLine(delay=0.02))
+    began = world.timeline.now
+    getattr(client, method)("key", argument)
+    assert (world.timeline.now - began) // 0.02 == round_trips
+
+
+@pytest.mark.parametrize("stale", ["n1", "n2"])
+def test_removal_reaches_the_degraded_write_of_a_member_that_has_just_reconnected(monkeypatch, stale):
+    world = started(repair_seconds=3600)
+    world.partition("n3")
+    world.timeline.run(3)
+    assert world.client("n3").add("cart", "beer").degraded
+    client, receive_frames = world.client(stale), Process.receive_frames
+
+    def drop_repairs(process, peer, sent):
+        is_repair = {frames.WRITE, anti_entropy_frames.ROOTS}.__contains__
+        receive_frames(process, peer, [frame for frame in sent if not (peer == 2 and is_repair(frame[0]))])
+
+    monkeypatch.setattr(Process, "receive_frames", drop_repairs)
+    world.heal()
+    world.timeline.run(5, until=lambda: world.processes[stale].node.links.reachable() == 0b111)
+    world.rule([("n3", stale)], BadLine(delay=0.02))
+    assert client.remove("cart", "beer").removed == 1
+
+
+def test_best_effort_put_goes_ahead_as_degraded_if_its_read_gets_no_response(monkeypatch):
+    world, receive_frames = started(), Process.receive_frames
+    client = world.client("n1")
+    client.get("key")
+    monkeypatch.setattr(
+        Process,
+        "receive_frames",
+        lambda process, peer, sent: receive_frames(process, peer, [each for each in sent if each[0] != frames.READ]),
+    )
+    assert client.put("key", "v", deadline_ms=300).degraded
+    with pytest.raises(RequestTimeout):
+        client.put("key", "strict", cl="quorum", deadline_ms=300)
+
+
+def test_rebuilding_node_alone_accepts_a_removal_as_degraded():
+    world = started()
+    world.client("n1").add("cart", "beer")
+    world.kill("n3")
+    world.kill("n1")
+    start_with(world, "n1", MemoryDisk())
+    world.timeline.run(5)
+    world.kill("n2")
+    world.timeline.run(5)
+    assert world.processes["n1"].node.stats()["ap_filling"]
+    assert world.client("n1").put("cart", "empty").degraded
 
 
 def test_fallback_accepts_adds_and_its_member_outlives_the_ttl():
@@ -188,7 +265,7 @@ def test_rebuilding_replica_does_not_count_towards_the_quorum_of_a_removal(coord
     start_with(world, "n1", MemoryDisk())
     world.timeline.run(5)
     client = world.client(coordinator)
-    with pytest.raises(RequestTimeout):
+    with pytest.raises(NoQuorum, match="rebuilt"):
         client.remove("cart", "beer", cl="quorum")
     assert client.remove("cart", "beer").degraded
     assert not client.add("cart", "crisps", cl="quorum").degraded

@@ -14,7 +14,7 @@ from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.seals import seal_all, unseal
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, joined_vector, merge, read
 from kvbus_modes.ap.versions.typed import fold
-from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, repeat_removals
+from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes
 
 NOW = 1000
 
@@ -118,16 +118,12 @@ def test_summary_shows_a_delete_of_a_part_of_the_retired_increments():
 
 
 @pytest.mark.parametrize("is_coordinator_pruned", [False, True])
-def test_repeated_delete_removes_increments_that_only_one_side_has_pruned(is_coordinator_pruned):
+def test_delete_removes_increments_that_only_one_side_has_pruned(is_coordinator_pruned):
     records = counted(6)
     long, short = records[-1], pruned(records[-1], is_typed=True)
-    writer = lease(2, 1)
-    first = change(records[1], ABSENT, writer)
-    arrived = change(short if is_coordinator_pruned else merge(long, first), Increment(0), lease(3, 1))
-    reported = merge(first, long if is_coordinator_pruned else short)
-    context = WriteContext(writer, NOW << 16, NOW)
-    record, _ = repeat_removals(merge(first, arrived), reported, first, [ABSENT], [None], context)
-    assert fold(record, NOW).number == 0
+    local, read = (short, long) if is_coordinator_pruned else (records[1], short)
+    record = change(merge(local, read), ABSENT, lease(2, 1))
+    assert not fold(merge(merge(record, long), short), NOW).exists
 
 
 def test_pruning_keeps_the_members_of_retired_actors_and_their_removal():

@@ -1,13 +1,12 @@
 """The state of typed keys: concurrent writes, removals, TTLs, the size limit and the codec."""
 
-from functools import partial, reduce
-from itertools import permutations, product
+from functools import reduce
 from math import inf
 
 import pytest
 
 from kvbus.core.typed.values import ABSENT, TypedValue, decode_value, encode_value
-from kvbus.core.typed.writes import Edit, Increment, Result, Touch, decode_write
+from kvbus.core.typed.writes import Edit, Increment, Result, decode_write
 from kvbus.errors import BadRequest, TooLarge, WrongType
 from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.ap.versions.record import decode_record, encode_record
@@ -163,142 +162,9 @@ def test_removal_in_an_expired_sibling_applies(a, b):
     assert a.read(3000).members == {b"y", b"z"}
 
 
-def test_repeat_removes_what_the_coordinator_missed(a, b):
-    b.write(add(b"x", b"y"))
-    assert a.write(remove(b"x")) == [Result()]
-    assert a.repeat(b.record) == [Result(removed=1)]
-    sync(a, b)
-    assert b.read().members == {b"y"}
-
-
-def test_repeated_put_keeps_later_increments(a, b):
-    b.write(Increment(500))
-    a.write(TypedValue(b"10"))
-    put = a.last
-    a.write(Increment(1))
-    a.repeat(b.record, put)
-    sync(a, b)
-    assert b.read().value == b"11"
-
-
-def test_repeated_touch_reaches_the_missed_state(a, b):
-    b.write(add(b"x"))
-    assert a.write(Touch(), expiry_ms=2000) == [Result(0)]
-    assert a.repeat(b.record) == [Result(1)]
-    sync(a, b)
-    assert b.read(1999)
-    assert not b.read(2000)
-
-
-@pytest.mark.parametrize(
-    ("one", "other"),
-    [
-        (set_field(b"f", b"1"), set_field(b"f", b"2")),
-        (TypedValue(b"1"), TypedValue(b"2")),
-        (TypedValue(b"1"), TypedValue(members=frozenset([b"x"]))),
-    ],
-)
-def test_concurrent_repeats_do_not_remove_each_other(a, b, one, other):
-    a.write(one)
-    b.write(other)
-    records = a.record, b.record
-    a.repeat(records[1])
-    b.repeat(records[0])
-    sync(a, b)
-    assert a.read()
-
-
-@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue, only_member], ids=["field", "value", "set"])
-@pytest.mark.parametrize("count", [2, 3])
-def test_no_order_of_concurrent_repeats_empties_the_key(write, count):
-    for order, reports in product(permutations(range(count)), product(range(2 * count), repeat=count)):
-        replicas = [Replica(server + 1) for server in range(count)]
-        for at, replica in enumerate(replicas):
-            replica.write(write(b"%d" % at))
-        firsts = [replica.record for replica in replicas]
-        for at in order:
-            replicas[at].repeat([*firsts, *[replica.record for replica in replicas]][reports[at]])
-        sync(*replicas)
-        assert replicas[0].read(), (order, reports)
-
-
-@pytest.mark.parametrize(
-    ("old", "write", "removal"),
-    [
-        (set_field(b"f", b"old"), set_field(b"f", b"new"), set_field(b"f", None)),
-        (TypedValue(b"old"), TypedValue(b"new"), ABSENT),
-        (add(b"old"), only_member(b"new"), remove(b"new")),
-        (add(b"x"), Edit(False, {b"x": b"", b"y": None}), remove(b"x")),
-    ],
-)
-def test_repeat_does_not_revive_what_a_later_write_removed(a, b, old, write, removal):
-    b.write(old)
-    a.write(write)
-    reported = b.record = merge(b.record, a.record)
-    b.write(removal)
-    a.repeat(reported)
-    sync(a, b)
-    assert not a.read()
-
-
-@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
-@pytest.mark.parametrize("is_rival_newer", [False, True])
-def test_repeat_does_not_undo_a_later_write(a, b, write, is_rival_newer):
-    for replica in (a, b) if is_rival_newer else (b, a):
-        replica.write(write(b"first" if replica is a else b"rival"))
-    reported = b.record = merge(b.record, a.record)
-    b.write(write(b"later"))
-    expected = b.read()
-    a.repeat(reported)
-    sync(a, b)
-    assert a.read() == expected
-
-
-@pytest.mark.parametrize(
-    ("write", "removal"),
-    [
-        (partial(set_field, b"f"), set_field(b"f", None)),
-        (partial(set_field, b"f"), ABSENT),
-        (TypedValue, ABSENT),
-        (only_member, remove(b"new")),
-    ],
-)
-def test_repeat_removes_an_older_value_after_the_new_one_was_removed(a, b, write, removal):
-    b.write(write(b"old"))
-    a.write(write(b"new"))
-    replacement = a.last
-    a.write(removal)
-    a.repeat(b.record, replacement)
-    sync(a, b)
-    assert not b.read()
-
-
-@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
-def test_repeat_of_a_removed_write_keeps_a_newer_value(a, b, write):
-    a.write(write(b"removed"))
-    replacement = a.last
-    a.write(ABSENT)
-    b.write(write(b"newer"))
-    expected = b.read()
-    a.repeat(b.record, replacement)
-    sync(a, b)
-    assert a.read() == expected
-
-
-@pytest.mark.parametrize("write", [partial(set_field, b"f"), TypedValue], ids=["field", "value"])
-def test_repeat_keeps_a_later_value_from_a_clock_that_is_behind(a, b, write):
-    a.write(write(b"first"))
-    b.record, _ = apply_writes(a.record, [write(b"later")], WriteContext(b.lease, 1, NOW))
-    expected = b.read()
-    a.repeat(b.record)
-    sync(a, b)
-    assert a.read() == expected
-
-
-def test_repeat_replaces_a_field_from_a_clock_that_is_ahead(a, b):
-    a.write(set_field(b"f", b"new"))
+def test_put_that_has_read_a_value_replaces_it_although_its_clock_is_behind(a, b):
     b.write(set_field(b"f", b"old"))
-    a.repeat(b.record)
+    a.record, _ = apply_writes(b.record, [set_field(b"f", b"new")], WriteContext(a.lease, 1, NOW))
     sync(a, b)
     assert b.read().fields == {b"f": b"new"}
 

@@ -3,9 +3,9 @@
 from itertools import count
 
 from kvbus.core.typed.writes import Edit
-from kvbus_modes.ap.versions.siblings import EpochLease, merge
+from kvbus_modes.ap.versions.siblings import EpochLease
 from kvbus_modes.ap.versions.typed import fold
-from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, repeat_removals
+from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes
 
 NOW = 1000
 TICKS = count(NOW << 16)
@@ -20,16 +20,8 @@ class Replica:
         self.lease, self.record = EpochLease(server, 1, 1000), None
 
     def write(self, *writes, now=NOW, expiry_ms=None):
-        self.context = WriteContext(self.lease, next(TICKS), now, expiry_ms)
-        record, results = apply_writes(self.record, writes, self.context)
-        self.record = record or self.record
-        self.last = record, writes, results
-        return results
-
-    def repeat(self, other, last=None):
-        first, writes, results = last or self.last
-        context = self.context._replace(timestamp=next(TICKS))
-        record, results = repeat_removals(self.record, merge(first, other), first, writes, results, context)
+        context = WriteContext(self.lease, next(TICKS), now, expiry_ms)
+        record, results = apply_writes(self.record, writes, context)
         self.record = record or self.record
         return results
 

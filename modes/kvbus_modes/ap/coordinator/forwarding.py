@@ -12,7 +12,7 @@ from typing import Final, cast
 from kvbus.core.diagnostics.slow_log import SLOW_SECONDS
 from kvbus.core.operations import options_for
 from kvbus.core.quorum import ReplicaSet
-from kvbus.core.request import Receipt, RequestColumns
+from kvbus.core.request import ClientOrigin, Receipt, RequestColumns
 from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology
 from kvbus.core.types import BatchId, Epoch, NodeIndex
@@ -173,16 +173,32 @@ class Forwarder:
 
 
 def split_requests(columns: RequestColumns, limits: Limits) -> Iterator[RequestColumns]:
-    """Split a batch of operations into requests that stay within the limits on size and key count."""
-    chosen: list[int] = []
-    free_bytes = limits.request_bytes - _HEAD_BYTES
-    for index, fields in enumerate(zip(columns.keys, columns.values, columns.contexts, strict=True)):
-        size = sum(len(text) + _ITEM_OVERHEAD_BYTES for text in fields if text)
-        if chosen and (size > free_bytes or len(chosen) == limits.batch_keys):
-            yield columns.select(chosen)
-            chosen, free_bytes = [], limits.request_bytes - _HEAD_BYTES
-        chosen.append(index)
-        free_bytes -= size
+    """Split a batch of operations into requests that stay within the limits on size and key count.
+
+    The operations of one client on one key share a request if they fit into one. Their coordinator could otherwise
+    reorder typed writes, because each request makes its own read.
+    """
+    sizes = [
+        sum(len(text) + _ITEM_OVERHEAD_BYTES for text in fields if text)
+        for fields in zip(columns.keys, columns.values, columns.contexts, strict=True)
+    ]
+    capacity = limits.request_bytes - _HEAD_BYTES
+    if sizes and len(sizes) <= limits.batch_keys and sum(sizes) <= capacity:
+        yield columns.select(range(len(sizes)))
+        return
+    runs: dict[tuple[bytes, bytes], list[int]] = {}
+    for index, (key, call) in enumerate(zip(columns.keys, columns.calls, strict=True)):
+        runs.setdefault((key, cast("ClientOrigin", call.origin).routing_id), []).append(index)
+    chosen, free_bytes = list[int](), capacity
+    for run in runs.values():
+        is_small = len(run) <= limits.batch_keys and sum(sizes[index] for index in run) <= capacity
+        for unit in [run] if is_small else [[index] for index in run]:
+            size = sum(sizes[index] for index in unit)
+            if chosen and (size > free_bytes or len(chosen) + len(unit) > limits.batch_keys):
+                yield columns.select(chosen)
+                chosen, free_bytes = [], capacity
+            chosen += unit
+            free_bytes -= size
     if chosen:
         yield columns.select(chosen)
 

@@ -22,7 +22,7 @@ class WriteBatch(Batch):
         stragglers: Maps the frame index of each rejected operation to a batch that holds only that operation.
         is_rejected: True if this batch is one of those single-operation batches.
         extra_siblings: Maps an engine key to the siblings that replicas reported holding in addition to the new
-            version. The siblings carry values only in a typed keyspace.
+            version. The siblings carry no values.
         rows: The row of each operation in the frame that was sent, if several operations share a row. The frame indexes
             in ``positions`` and ``stragglers`` then count operations, not rows.
     """

@@ -43,7 +43,7 @@ class Share(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The value of an entry. Among entries of one name, the highest timestamp wins. An add has the timestamp 0."""
+    """The value of an entry. Among entries of one name, the highest timestamp wins. A member has the timestamp 0."""
 
     timestamp: int
     value: bytes
