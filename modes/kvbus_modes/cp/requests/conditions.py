@@ -7,6 +7,7 @@ condition. An extended revision equals no revision, so a leader that lacks these
 
 from collections.abc import Callable, Container
 from struct import Struct
+from typing import cast
 
 from kvbus.core.transaction import Transaction
 from kvbus_modes.cp.raft.entries import IMPOSSIBLE_REVISION, REVISION_BYTES, expiry_of
@@ -46,7 +47,7 @@ def holds(
     condition: bytes, key: bytes, record: bytes, index: int, unapplied_keys: Container[bytes], removed_at: RemovedAt
 ) -> bool:
     """Return whether the further condition holds at the log index ``index``, for a key at its expected revision."""
-    kind, number = _EXTENSION.unpack_from(condition, REVISION_BYTES)
+    kind, number = cast("tuple[int, int]", _EXTENSION.unpack_from(condition, REVISION_BYTES))
     if kind != _MISSING_SINCE:
         return kind == _EXPIRY and expiry_of(record) == number
     # The record of a missing key is one that has expired, and that no entry has removed yet.
