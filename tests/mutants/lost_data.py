@@ -61,8 +61,8 @@ def revisions_are_not_raised() -> None:
     """A group continues from a minority with the revisions that it had."""
     original = loss_rules.record
 
-    def record(document: Document, losses: Losses, raised: object, now_ms: int) -> Document:
-        return original(document, losses, [], now_ms)
+    def record(document: Document, losses: Losses, raised: object) -> Document:
+        return original(document, losses, [])
 
     replace_function(original, record)
 

@@ -4,6 +4,19 @@ REVISION_GAP = 1 << 40
 """The assumed maximum number of revisions that a cluster issues after its last backup."""
 _LOSSES_GAP = 64 * REVISION_GAP
 """The revisions that a cluster may have skipped after a backup or a snapshot, in up to 64 decisions about lost data."""
+_CLOCK_SKEW = 60_000_000
+"""A ``rev_base`` that is this little ahead of the clock has just been set by a member whose clock is ahead."""
+
+
+def rev_base_after_copy(rev_base: int, now_ms: int) -> int:
+    """Return a ``rev_base`` above every revision that the originals of copied data directories may have issued.
+
+    The originals may have been restored or may have lost data since, so the clock gets the margin of a restore. No
+    further gap is added, because a later restore knows nothing of the copies, and must exceed any number of them. Only
+    a ``rev_base`` that is already beyond the clock needs a gap, and 64 of those fit into the gap of a restore.
+    """
+    by_clock = now_ms * 1000 + _LOSSES_GAP
+    return max(by_clock, rev_base + 1) if rev_base < by_clock + _CLOCK_SKEW else rev_base + REVISION_GAP // 64
 
 
 def rev_base_after_loss(rev_base: int, now_ms: int) -> int:

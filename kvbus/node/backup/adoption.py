@@ -67,6 +67,9 @@ def _in_lineage(identity: NodeIdentity, lineage: str) -> NodeIdentity:
         peer_positions={},
         loss="",
         stamp=_NO_STAMP,
+        # The adoption raises the revisions itself.
+        expects_new_stamp=True,
+        has_copied_logs=False,
     )
 
 

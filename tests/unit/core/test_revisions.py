@@ -1,6 +1,6 @@
 """A cluster that goes back in time issues higher revisions than it has issued since."""
 
-from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base, rev_base_after_loss
+from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base, rev_base_after_copy, rev_base_after_loss
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import finish_adoption, set_keyspace
@@ -48,3 +48,24 @@ def test_revisions_stay_exact_in_javascript_after_a_thousand_adoptions():
     for hours in range(1000):
         document = adopt(document, NOW_MS + hours * HOUR_MS)
     assert base_of(document) < 1 << 53
+
+
+def test_copy_exceeds_the_losses_and_the_restores_of_its_original():
+    assert rev_base_after_copy(0, NOW_MS + HOUR_MS) > max(highest_after_losses(0), base_of(adopt(FIRST, NOW_MS)))
+
+
+def test_restore_of_an_earlier_backup_exceeds_any_number_of_moves():
+    rev_base = 0
+    # Each group decides by itself, on a member whose clock may be a little off.
+    for now_ms in [NOW_MS + minutes * 60_000 + skew_ms for minutes in range(100) for skew_ms in (2000, 2000, 0)]:
+        rev_base, earlier = rev_base_after_copy(rev_base, now_ms), rev_base
+        assert rev_base > earlier
+    assert next_rev_base(7, NOW_MS, NOW_MS + 100 * 60_000) > rev_base
+
+
+def test_moves_of_a_cluster_that_is_beyond_the_clock_leave_gaps_that_fit_into_the_gap_of_a_restore():
+    rev_base = backed_up = base_of(adopt(adopt(FIRST, NOW_MS - 1), NOW_MS))
+    for _ in range(63):
+        rev_base, earlier = rev_base_after_copy(rev_base, NOW_MS), rev_base
+        assert rev_base > earlier + 10**10
+    assert next_rev_base(backed_up, NOW_MS, NOW_MS) > rev_base + 10**10

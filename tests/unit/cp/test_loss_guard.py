@@ -113,12 +113,10 @@ def test_only_a_replica_with_records_and_entries_reports_data(state, has_data):
 
 
 @pytest.mark.parametrize(
-    ("has_moved", "is_copy", "lost_votes", "has_lost"),
-    [(False, False, False, False), (True, False, False, True), (True, True, False, False), (False, False, True, True)],
+    ("has_moved", "is_copy", "has_lost"), [(False, False, False), (True, False, True), (True, True, False)]
 )
-def test_replica_reports_a_loss_after_a_torn_log_or_an_incomplete_move(has_moved, is_copy, lost_votes, has_lost):
+def test_replica_reports_a_loss_after_an_incomplete_move(has_moved, is_copy, has_lost):
     guard, replica = guarded(SAME, is_copy=is_copy)
-    replica.engine.raft_log.lost_votes = lost_votes
     if has_moved:
         GroupLog(replica.engine.raft_log, GROUP, 1, move_epoch=7).record_takeover()
     assert guard.remains()[GROUP].has_lost is has_lost

@@ -27,7 +27,7 @@ EVERYTHING = NodeIdentity(
     placements={"a": "tags"}, is_secured=True, has_topology=True, is_topology_saved=True, file_settings={"a": "b"},
     starts=(Position(9, 1, 2),), peer_positions={"n2": Position(6, 3, 4)}, loss="loss", divergence="divergence",
     votes={1: HardState(2, 3)}, lineage="ab", has_met_founders=True, unchecked_since_ms=11, unchecked_incarnation=3,
-    first_epoch=12, peers_seen_at_ms={"n2": 13},
+    first_epoch=12, has_copied_logs=True, expects_new_stamp=True, peers_seen_at_ms={"n2": 13},
 )  # fmt: skip
 
 
@@ -111,3 +111,41 @@ def test_required_incarnation_is_stored_unless_it_would_make_the_file_unreadable
     handshake = Handshake(OWN, {}, {}, joined=False)
     handshake.handle_min_incarnation(required)
     assert MEMBER.with_handshake_state(handshake).min_incarnation == stored
+
+
+@pytest.mark.parametrize(
+    ("stored", "has_copied_logs"),
+    [
+        pytest.param({"stamp": "original"}, True, id="a copy"),
+        pytest.param({"has_copied_logs": True}, True, id="a copy that has restarted"),
+        pytest.param({"stamp": "original", "has_copied_logs": True, "expects_new_stamp": True}, True, id="or crashed"),
+        pytest.param({"copy_of": 3}, False, id="an only member that version 0.11.0 has started as a copy"),
+        pytest.param({"stamp": "adopted", "expects_new_stamp": True}, False, id="an adopted node"),
+    ],
+)
+def test_only_an_unexpected_stamp_marks_the_logs_as_copied(stored, has_copied_logs):
+    started = start(**stored)
+    assert (started.has_copied_logs, started.expects_new_stamp) == (has_copied_logs, False)
+
+
+def test_crash_while_the_stamp_changes_does_not_mark_the_logs_as_copied(monkeypatch):
+    file = IdentityFile(disk := MemoryDisk(), "data")
+    file.save(MEMBER)
+
+    def restamp_and_crash():
+        disk.stamped = "new"
+        raise SystemExit
+
+    monkeypatch.setattr(disk, "restamp", restamp_and_crash)
+    with pytest.raises(SystemExit):
+        file.start("c", "n1", "three", WALL_MS)
+    monkeypatch.undo()
+    assert not file.start("c", "n1", "three", WALL_MS).has_copied_logs
+    disk.stamped = "a copy"
+    assert file.start("c", "n1", "three", WALL_MS).has_copied_logs
+
+
+@pytest.mark.parametrize("has_lost_votes", [False, True])
+def test_corrupt_end_of_the_log_is_stored_as_a_rollback(has_lost_votes):
+    started = MEMBER.with_start(2, MEMBER.shutdown_lsn, has_lost_votes=has_lost_votes)
+    assert (started.loss != "", started.is_rebuilding, started.epoch_range_start is None) == (has_lost_votes,) * 3

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvbus.core.backup.revisions import rev_base_after_copy
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.remains import Remains
 from kvbus.core.topology import Topology, switch
@@ -14,6 +15,7 @@ from kvbus.errors import BadRequest
 from kvbus.identity.loss_monitor import DirectoryFacts, LossMonitor
 from kvbus.identity.loss_rules import DirectoryReport
 from kvbus.plugins import capabilities_of, mode_plugin
+from kvbus.ports.mode import DataState
 from tests.unit.core.members import member
 
 EPOCH, NOW_MS = 5, 1_800_000_000_000
@@ -37,6 +39,7 @@ class Node:
         size=3,
         restore=None,
         w=2,
+        has_copied_logs=False,
         **losses,
     ):
         """``restore`` is "copy" for a directory that knows that it is one, and "rollback" if a peer has noticed it."""
@@ -56,13 +59,18 @@ class Node:
         )
         has_replacements = is_emptied or restore == "copy"
         directory = DirectoryFacts(
-            "d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements, False
-        )
+            "d0", int, is_new, False, lambda: restore == "rollback", lambda: has_replacements, has_copied_logs,
+            lambda: self.events.append("rejoined"),
+        )  # fmt: skip
+        self.events, self.state = [], DataState.CURRENT
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
         self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory)
 
     def remains(self):
         return {0: self._remains} if self._remains else {}
+
+    def data_state(self):
+        return self.state
 
     def hear(self, peer, remains, *, epoch=EPOCH, is_emptied=False):
         has_lost, groups = is_emptied or bool(remains and remains.has_lost), {0: remains} if remains else {}
@@ -425,3 +433,67 @@ def test_only_ap_data_waits_for_reports(mode, waits):
     assert node.monitor.movable([0]) == ([] if waits else [0])
     node.topology.update(replace(node.topology.state, owners=((0, 2),)))
     assert node.monitor.may_end_rebuild() is not waits
+
+
+# ── copies ──
+
+COPIED = INTACT._replace(is_learner=True)
+
+
+@pytest.mark.parametrize(
+    ("remains", "has_copied_logs", "has_lost"),
+    [
+        (COPIED, True, True),
+        (COPIED._replace(has_data=False), True, True),
+        (COPIED, False, False),
+        (NEW, True, False),
+        (INTACT, True, False),
+    ],
+)
+def test_copied_log_counts_as_lost_until_it_has_its_vote_again(remains, has_copied_logs, has_lost):
+    assert Node(remains, has_copied_logs=has_copied_logs).monitor.report().groups[0].has_lost is has_lost
+
+
+@pytest.mark.parametrize(
+    ("has_copied_logs", "restore", "is_plain"),
+    [(True, None, True), (False, None, False), (True, "copy", False), (True, "rollback", False)],
+)
+def test_copy_is_plain_until_it_learns_that_it_is_outdated(has_copied_logs, restore, is_plain):
+    assert Node(COPIED, has_copied_logs=has_copied_logs, restore=restore).monitor.report().is_plain_copy is is_plain
+
+
+@pytest.mark.parametrize(
+    ("remains", "has_copied_logs", "unmet", "diverged", "is_reported"),
+    [
+        (COPIED, True, 0b0100, 0, False),
+        (COPIED, True, 0b0100, 0b100, True),
+        (COPIED, True, 0b1000, 0, True),
+        (COPIED, False, 0b0100, 0, True),
+        (INTACT, True, 0b0100, 0, True),
+    ],
+)
+def test_copy_reports_a_replica_only_when_it_has_met_its_group(remains, has_copied_logs, unmet, diverged, is_reported):
+    node = Node(remains, has_copied_logs=has_copied_logs)
+    node.unmet, node.links.diverged_peers = unmet, diverged
+    assert (0 in node.monitor.report().groups) is is_reported
+
+
+def test_copies_continue_with_the_margin_of_a_restore_and_record_no_loss():
+    node = Node(COPIED, has_copied_logs=True)
+    for peer in (1, 2):
+        report = DirectoryReport(f"d{peer}", False, False, False, {0: COPIED._replace(has_lost=True)}, True)
+        node.monitor.record_report(peer, EPOCH, report)
+    after = node.next_document()
+    assert (after.losses.groups[0].outcome, after.losses.epoch) == (Outcome.ACCEPTED, 0)
+    assert after.keyspaces[0].rev_base == rev_base_after_copy(0, NOW_MS)
+
+
+@pytest.mark.parametrize(
+    ("leaderless", "state", "has_rejoined"),
+    [(None, DataState.CURRENT, True), (None, DataState.INCOMPLETE, False), (INTACT, DataState.CURRENT, False)],
+)
+def test_node_stops_counting_as_a_copy_when_every_replica_has_a_leader_and_a_vote(leaderless, state, has_rejoined):
+    node = Node(leaderless, has_copied_logs=True)
+    node.state = state
+    node.monitor.check_copied_logs()
+    assert (node.monitor.has_copied_logs, node.events) == (not has_rejoined, ["rejoined"] * has_rejoined)

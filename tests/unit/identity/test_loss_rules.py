@@ -211,18 +211,22 @@ def test_only_a_force_removal_covers_replicas_in_directories_that_it_does_not_li
 
 
 @pytest.mark.parametrize(
-    ("has_lost_log", "losses", "listed", "expected"),
+    ("replicas", "copies", "losses", "expected"),
     [
-        (False, NO_LOSSES, (), ACCEPTED),
-        (True, NO_LOSSES, (), LOST),
-        (True, NO_LOSSES, ("v0", "v1"), ACCEPTED),
-        (True, recorded(LOST, ["v0", "v1"]), (), ACCEPTED),
+        ([VOLUME, VOLUME, VOLUME], {0, 1, 2}, NO_LOSSES, ACCEPTED),
+        ([VOLUME, VOLUME, INTACT], {0, 1}, NO_LOSSES, ACCEPTED),
+        ([VOLUME, INTACT, INTACT], {0}, NO_LOSSES, None),
+        ([VOLUME, VOLUME, ROLLED_BACK], {0, 1}, NO_LOSSES, LOST),
+        ([VOLUME, VOLUME, VOLUME], {0, 1, 2}, recorded(LOST, "abc", position=(3, 200)), None),
     ],
 )
-def test_consent_covers_a_lost_log_only_if_it_is_listed_or_was_on_record(has_lost_log, losses, listed, expected):
-    group = evidence([ROLLED_BACK, ROLLED_BACK, INTACT], replace(losses, consents=consent(*listed)))
-    reports = {node: each._replace(has_lost=False, has_lost_log=has_lost_log) for node, each in group.reports.items()}
-    assert replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True).outcome is expected
+def test_majority_of_copies_continues_without_consent_unless_a_loss_is_known(replicas, copies, losses, expected):
+    group = evidence(replicas, losses)
+    reports = {
+        node: each._replace(has_lost=False, is_plain_copy=node in copies) for node, each in group.reports.items()
+    }
+    loss = replace(group, reports=reports).decide(EPOCH, (), has_keyspaces=True)
+    assert (loss and loss.outcome) is expected
 
 
 @pytest.mark.parametrize(
@@ -479,9 +483,9 @@ def test_directory_that_is_emptied_again_is_recorded_before_it_forgets_its_loss(
 
 def test_record_raises_the_revisions_in_one_epoch_and_needs_the_feature():
     losses = recorded(INCOMPLETE, "ab")
-    after = record(document(), losses, [Keyspace(name=name, mode="cp") for name in "xy"], now_ms=1_800_000_000_000)
+    after = record(document(), losses, [Keyspace(name=name, mode="cp", rev_base=7) for name in "xy"])
     assert (after.epoch, after.losses, "data_loss" in after.features) == (2, losses, True)
-    assert [each.rev_base for each in after.keyspaces] == [1_800_000_000_000_000] * 2
+    assert [each.rev_base for each in after.keyspaces] == [7, 7]
 
 
 def test_consent_dismisses_a_note_but_leaves_a_lost_group_to_its_members():

@@ -36,7 +36,7 @@ class LossGuard:
     def _remains_of(self, log: GroupLog) -> Remains:
         # A replica that has come from another node, and is still a learner, has not inherited that node's entries. In
         # a copied directory, however, every replica is a learner.
-        has_lost = self._context.engine.raft_log.lost_votes or (log.has_moved_here and not self._context.is_copy)
+        has_lost = log.has_moved_here and not self._context.is_copy
         is_learner, first_index = log.learner_generation > 0, log.first_available_index
         return Remains(is_learner, has_lost, self._has_data(log), log.term, log.last_term, log.last_index, first_index)
 
