@@ -70,7 +70,7 @@ def decompressed(source: BufferedReader) -> BufferedReader:
             raise ConfigError(advice)
     for module, signature in _FORMATS.values():
         if re.match(signature, head):
-            content = BufferedReader(_Content(import_module(module).open(source)))
+            content: BufferedReader = BufferedReader(_Content(import_module(module).open(source)))
             try:
                 content.peek()
             except OSError as error:
