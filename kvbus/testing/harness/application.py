@@ -230,7 +230,8 @@ def _is_called_by_application() -> bool:
     frame, module = currentframe(), __name__
     while frame is not None and module in (__name__, "threading", "queue", "concurrent.futures._base"):
         module, frame = frame.f_globals.get("__name__", ""), frame.f_back
-    return not is_on_real_time(module)
+    # anyio's backends wait with a timeout only in an idle worker thread, which has no work to miss.
+    return not (is_on_real_time(module) or module.startswith("anyio._backends."))
 
 
 def _outlast_freezegun(stack: ExitStack, freezer: Any, names: list[str]) -> None:

@@ -183,6 +183,7 @@ def test_the_summary_counts_faults_during_calls_and_names_a_thread_that_missed_i
         """
         import time
         from contextlib import suppress
+        import anyio.to_thread
         from apscheduler.schedulers.background import BackgroundScheduler
         from kvbus import ClientError
 
@@ -199,6 +200,11 @@ def test_the_summary_counts_faults_during_calls_and_names_a_thread_that_missed_i
             with suppress(ClientError):
                 kvbus_cluster.client(deadline_ms=500).put("k", "v")
 
+        def test_idle_pool(kvbus_cluster):
+            anyio.run(anyio.to_thread.run_sync, print)
+            time.sleep(0.1)
+            kvbus_cluster.sleep(11)
+
         def test_scheduler(kvbus_cluster):
             scheduler = BackgroundScheduler()
             scheduler.add_job(print, "interval", seconds=10)
@@ -209,8 +215,8 @@ def test_the_summary_counts_faults_during_calls_and_names_a_thread_that_missed_i
         """
     )
     result = run("--kvbus-mode", "sim", "-n", workers)
-    result.assert_outcomes(passed=4)
-    result.stdout.fnmatch_lines(["kvbus: 2 of 4 simulated runs had a fault*", "*did not wake APScheduler; use*"])
+    result.assert_outcomes(passed=5)
+    result.stdout.fnmatch_lines(["kvbus: 2 of 5 simulated runs had a fault*", "*did not wake APScheduler; use*"])
 
 
 def test_options_read_as_before_and_pytest_stays_on_real_time(pytester, run):
