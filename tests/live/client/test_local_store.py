@@ -45,6 +45,22 @@ for _ in range(5):
     files.append(len(os.listdir("/dev/fd")))
 print(count, files[-1] - files[0])
 """
+DAEMON = """
+import os, sys, time
+from kvbus import LocalStore
+from kvbus.local.folder import ClusterFolder
+reopened, closed, dropped = (LocalStore(sys.argv[1]) for _ in range(3))
+os.closerange(3, 1000)
+while ClusterFolder(reopened._folder._path).nodes()[0].pid is not None:
+    time.sleep(0.05)
+# These files take the numbers of the lost descriptors.
+with reopened.client(deadline_ms=20_000) as client:
+    files = [os.open(os.devnull, os.O_RDONLY) for _ in range(20)]
+    closed.close()
+    del dropped
+    print(client.incr("count"), len([*map(os.fstat, files)]), reopened._folder.reopened() is reopened._folder)
+reopened.close()
+"""
 
 
 @pytest.fixture
@@ -232,6 +248,33 @@ def test_node_that_cannot_restart_gives_the_reason_and_returns_when_it_can(folde
 def test_stores_that_are_never_closed_keep_the_node_running_and_share_their_files(folder):
     assert output_of(sys.executable, "-c", CARELESS, str(folder)).split() == ["5", "0"]
     wait_for(lambda: not node_of(folder).is_running(), seconds=30)
+
+
+def test_store_opens_again_after_a_daemon_has_closed_all_files(folder):
+    assert output_of(sys.executable, "-c", DAEMON, str(folder)).split() == ["1", "20", "True"]
+    assert not node_of(folder).is_running()
+
+
+def test_close_stops_the_node_after_a_cell_has_run_several_times(folder):
+    for run in range(3):
+        store = LocalStore(folder)
+        client = store.client()
+        assert client.incr("count") == run + 1
+    client.close()
+    store.close()
+    assert not node_of(folder).is_running()
+
+
+@pytest.mark.parametrize("uses_url", [False, True])
+def test_close_leaves_a_dropped_store_open_while_it_may_be_in_use(folder, uses_url, monkeypatch):
+    monkeypatch.setattr("kvbus.local.store_folder._unclosed", unclosed := {})
+    store = LocalStore(folder)
+    with Client.from_url(LocalStore(folder).url, key=store.key) if uses_url else LocalStore(folder).client() as client:
+        with pytest.warns(ResourceWarning, match="never closed"):
+            store.close()
+        assert client.incr("count") == 1
+    unclosed.popitem()[1].close()
+    assert not node_of(folder).is_running()
 
 
 def test_async_client_does_not_wait_for_a_restart(folder):
