@@ -4,6 +4,7 @@ import asyncio
 import errno
 import fcntl
 import os
+import pickle
 import shlex
 import shutil
 import signal
@@ -349,7 +350,7 @@ def test_serialised_copy_opens_clients_but_closes_nothing(folder):
         descriptors = len(os.listdir("/dev/fd"))
         deepcopy(store).close()
         assert len(os.listdir("/dev/fd")) == descriptors
-        with deepcopy(store).client() as client:
+        with pickle.loads(pickle.dumps(store)).client() as client:  # noqa: S301
             assert client.incr("count") == 1
 
 
