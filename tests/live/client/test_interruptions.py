@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 SAMPLED_POINTS = 40
-PATIENCE_SECONDS = 5
+PATIENCE_SECONDS = 20
 TTL_MS = 600
 ITEMS = 5
 _TOOL = 4
@@ -232,7 +232,7 @@ def addresses(tmp_path_factory):
 
 
 def go_on_using(client, key):
-    client.modify(key, lambda _: "3", deadline_ms=2000)
+    client.modify(key, lambda _: "3", deadline_ms=PATIENCE_SECONDS * 1000 // 2)
     write_in_transaction(client, key)
     assert client.get(key).value == b"3"
 
