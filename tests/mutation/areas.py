@@ -104,7 +104,10 @@ AREAS = {
         ),
     ),
     "lost_replies": Area(
-        files=_in("modes/kvbus_modes/ap", "coordinator/dispatch coordinator/replies replica/direct_reader"),
+        files=(
+            *_in("modes/kvbus_modes/ap/coordinator", "dispatch replies scans"),
+            *_in("modes/kvbus_modes/ap", "repair/anti_entropy replica/direct_reader"),
+        ),
         tests=(
             *_in("sim/ap", "test_reads_of_lost_partitions test_quorums test_local_levels test_sloppy_quorum"),
             "sim/client/test_direct_gets.py",

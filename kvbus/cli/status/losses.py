@@ -74,7 +74,7 @@ class ClusterLosses(NamedTuple):
             (report.surviving, self.raft_keyspaces, "they are refused, because the remaining replica may lack writes"),
             (report.incomplete, self.raft_keyspaces, "they have continued from a minority, and may lack writes"),
             (self.emptied, self.other_keyspaces, "they can read as missing"),
-            (self._weakened, self.other_keyspaces, "they are degraded, because the remaining replica may lack writes"),
+            (self._weakened, self.other_keyspaces, "they are degraded, because their replicas may lack writes"),
         )
         shares = [f"{self._share(lost, keyspaces)} ({effect})" for lost, keyspaces, effect in kinds if lost]
         cause = f"{', '.join(self.members)} started without their data"

@@ -192,6 +192,7 @@ def test_manual_saves_the_data_of_a_diverged_node(machines, tmp_path):
     sleep(max(0, started_at + 3 * INCARNATION_SECONDS - monotonic()))
     machines.launch("n2")
     machines.wait_until_ready()
+    assert run_kvbus("accept-loss", "--yes", *place).returncode == 0
     restore = run_kvbus("restore", saved, "--if-absent", *place)
     assert restore.returncode == 0, restore.stderr
     with nodes.client("n2", keyspace="ledger") as client:

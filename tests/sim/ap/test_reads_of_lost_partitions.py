@@ -125,6 +125,27 @@ def test_only_the_strict_requests_to_a_lost_partition_are_refused(settings, opti
         assert [isinstance(each, NoQuorum) for each in replies] == [False, True]
 
 
+def test_emptied_owners_are_ready_but_answer_no_reads_before_their_loss_is_on_record():
+    world = filled_world()
+    # This change registers the voters, so that the record needs a majority of their original directories.
+    order(world, "n1", "keyspace", name="other", mode="ap")
+    world.timeline.run(3)
+    world.kill("n5")
+    world.skip_directory_wait()
+    for name in (owners := ("n1", "n2", "n3")):
+        world.roll_back(name, MemoryDisk())
+    world.timeline.run(10)
+    nodes = [world.processes[name].node for name in owners]
+    assert [(node.is_ready(), node.stats()["ap_awaits_loss_record"]) for node in nodes] == [(True, 1)] * 3
+    lost = next(key for key in KEYS if {*world.owners("default", key)} == {*owners})
+    with pytest.raises(NoQuorum):
+        world.client("n4").get(lost)
+    world.start("n5")
+    world.timeline.run(5)
+    assert world.client("n4").get(lost).degraded
+    assert not any(node.stats()["ap_awaits_loss_record"] for node in nodes)
+
+
 def test_restore_of_missing_keys_names_the_command_that_it_waits_for(monkeypatch):
     monkeypatch.setattr(page_writer, "_BACKOFF_SECONDS", ())
     world = filled_world()

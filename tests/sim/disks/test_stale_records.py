@@ -5,6 +5,7 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.clocks import WrongClocks
+from tests.sim.node_requests import order
 from tests.sim.rollback_matrix import KEYS, await_ready, restart
 from tests.sim.worlds import settled_world
 
@@ -133,6 +134,8 @@ def test_rolled_back_node_keeps_its_records_if_another_owner_is_rebuilding():
     world.start("n3")
     world.timeline.run(3)
     await_ready(world)
+    order(world, "n2", "accept_loss")
+    world.timeline.run(1)
     assert world.client("n2").get(b"rare", cl="all").values == [b"value"]
 
 
@@ -160,6 +163,8 @@ def test_write_through_a_rolled_back_node_keeps_the_last_replica_of_its_key(repl
     world.start("n3")
     world.timeline.run(3)
     await_ready(world)
+    order(world, "n3", "accept_loss")
+    world.timeline.run(1)
     assert world.client("n3").incr(key, 0, cl="all") == 1002
 
 
