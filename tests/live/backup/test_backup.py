@@ -310,6 +310,6 @@ def test_restore_that_cannot_set_a_history_fails_until_the_operator_does_without
     # A cluster with the maximum number of partitions cannot have a history.
     with local_cluster(tmp_path / "c", nodes=1, settings=partitions(65_536) + "raft_groups = 1\n") as cluster:
         output = kvbus(cluster, "restore", tmp_path / "backups", code=1)
-        kvbus(cluster, *output.partition("first run: kvbus ")[2].split())
+        kvbus(cluster, *output.partition("first run: kvbus ")[2].partition("(")[0].split())
         assert "events: 3 keys restored" in kvbus(cluster, "restore", tmp_path / "backups")
         assert contents(cluster, "events") == events

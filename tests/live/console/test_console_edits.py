@@ -28,11 +28,13 @@ def test_changing_the_ttl_of_a_busy_counter_keeps_its_increments(page, client, k
     assert (reply.value, reply.ttl_ms is None) == (b"101", not typed)
 
 
-def test_saving_without_a_change_writes_nothing(page, client):
-    written = client.put("unchanged", "1", keyspace="ledger")
-    open_key(page, "unchanged", "ledger")
-    assert save(page) == "Saved."
-    assert client.get("unchanged", keyspace="ledger").rev == written.rev
+def test_saving_an_unchanged_counter_keeps_its_increments(page, client):
+    client.incr("unchanged", keyspace="shop")
+    open_key(page, "unchanged", "shop")
+    with delayed_reply(page, "GET", "/console/key/", partial(press, page, "Save")):
+        client.incr("unchanged", keyspace="shop")
+    expect(page.locator("#key-status")).to_have_text("Saved.")
+    assert client.get("unchanged", keyspace="shop").value == b"2"
 
 
 @pytest.mark.parametrize("longer_ms", [None, 900_000])

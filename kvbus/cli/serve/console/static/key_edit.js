@@ -152,8 +152,9 @@ export class KeyEdit {
       if (shown?.values.length > 1 && !hasNewValue) throw new Error("choose a sibling or type the merged value first");
       const body = this.bytes();
       // Writing the shown value again would undo the increments that arrive at the same moment.
-      const keepsValue = hasNewValue ? hasNewTtl && this.#isStored(body) : shown?.values.length === 1;
-      if (keepsValue) return (place) => (hasNewTtl ? this.#touch(place, shown, typedMs) : this.#readUnchanged(place, shown, () => true));
+      const keepsValue = hasNewValue ? this.#isStored(body) : shown?.values.length === 1;
+      if (keepsValue && hasNewTtl) return (place) => this.#touch(place, shown, typedMs);
+      if (keepsValue && shown.etag === null) return (place) => this.#readUnchanged(place, shown, () => !hasNewValue);
       return (await mayReplace(shown?.values ?? [], body)) && ((place) => put(place, body));
     });
   }
