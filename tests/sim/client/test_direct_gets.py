@@ -442,6 +442,15 @@ def test_direct_get_stays_in_the_local_data_centre(r, ops):
     assert {dcs[name] for name in world.receivers} == {"dc2"}
 
 
+def test_replica_that_knows_of_a_loss_leaves_the_get_to_a_coordinator():
+    world = Cluster("ap")
+    client = world.connect()
+    for process in world.processes.values():
+        process.node.topology.lost_partitions = frozenset({0})
+    assert client.get(b"k").degraded
+    assert world.ops == [*DIRECT, "get"]
+
+
 def test_late_direct_gets_reveal_a_slow_link_to_a_replica():
     world = Cluster("ap")
     client = world.connect()

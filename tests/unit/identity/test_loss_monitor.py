@@ -235,6 +235,17 @@ def test_node_asks_for_reports_while_a_loss_may_have_to_be_recorded_or_ended(rem
     assert Node(remains, **options).monitor.poll(0.0) is needs_reports
 
 
+@pytest.mark.parametrize(
+    ("third", "outcome", "epoch"), [(INTACT, Outcome.ACCEPTED, 0), (EMPTIED, Outcome.LOST, EPOCH + 1)]
+)
+def test_group_without_keyspaces_is_no_loss_if_it_continues(third, outcome, epoch):
+    node = Node(EMPTIED, mode="ap")
+    for peer, remains in ((1, EMPTIED), (2, third)):
+        node.monitor.record_report(peer, EPOCH, DirectoryReport(f"d{peer}", False, False, False, {0: remains}))
+    losses = node.next_document().losses
+    assert (losses.groups[0].outcome, losses.epoch) == (outcome, epoch)
+
+
 def test_loss_of_an_ap_partition_is_recorded():
     node = Node(None, mode="ap", is_emptied=True)
     for peer in (1, 2):
