@@ -67,6 +67,10 @@ AREAS = {
             *_in("sim/operations", "test_touch test_ttl"),
         ),
     ),
+    "typed": Area(
+        files=_in("modes/kvbus_modes/ap", "coordinator/typed_rules versions/typed_writes"),
+        tests=("unit/ap/test_typed_state.py", *_in("sim/operations", "test_typed_calls test_typed_faults")),
+    ),
     "storage": Area(
         files=_in("storage/kvbus_storage", "log/commit_log log/recovery lsm/manifest lsm/opening"),
         tests=("unit/storage",),
@@ -100,7 +104,7 @@ AREAS = {
             "unit/core/test_revisions.py",
             "sim/cluster/test_force_remove.py",
             "unit/cp/test_loss_guard.py",
-            *_in("sim/disks", "test_lost_data test_lost_data_in_moves"),
+            *_in("sim/disks", "test_copied_directories test_lost_data test_lost_data_in_moves"),
         ),
     ),
     "lost_replies": Area(
