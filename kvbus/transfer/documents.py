@@ -4,6 +4,7 @@ Many databases wrap the documents in one object, as in CouchDB's ``{"total_rows"
 object looks like a map of a few keys.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
@@ -15,6 +16,7 @@ _ID_WRAPPERS = ("$oid", "$uuid", "$numberInt", "$numberLong", "S", "N")
 """The wrappers of identifiers in MongoDB's Extended JSON and in DynamoDB's JSON."""
 _SHOWN_FIELDS = 10
 _MAX_WRAPPER_MEMBERS = 20
+_COUNT = re.compile(r"count|total(_?(count|rows|results|size))?", re.IGNORECASE)
 _MAX_DEPTH = 2
 """How far below the item of a list its document may be, as in DynamoDB's ``PutRequest.Item``."""
 
@@ -93,7 +95,9 @@ def _document_lists(decoded: object) -> dict[str, Sequence[_Object]]:
         if uses[name] == 1
     }
     # The reply to a query without results has an empty list beside a count of 0.
-    may_be_empty = any(isinstance(member, Number) and member == "0" for member in members.values())
+    may_be_empty = any(
+        _COUNT.fullmatch(name) and isinstance(member, Number) and member == "0" for name, member in members.items()
+    )
     return {
         place: cast("Sequence[_Object]", value)
         for place, value in {**members, **nested}.items()

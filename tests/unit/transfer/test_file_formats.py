@@ -381,6 +381,21 @@ def test_wrapped_documents_are_no_map_and_load_with_their_key(wrapper, documents
         next(entries(lines, Columns("sku")))
 
 
+@pytest.mark.parametrize("count", [1, 2])
+def test_wrapper_may_have_one_document_on_each_line(count):
+    rows = ",\r\n".join(json.dumps({"id": each["_id"], "doc": each}) for each in DOCUMENTS[:count])
+    lines = f'{{"total_rows":{count},"offset":0,"rows":[\r\n{rows}\r\n]}}\n'.splitlines(keepends=True)
+    with pytest.raises(ConfigError, match="wraps a list of documents in 'rows'"):
+        next(entries(lines))
+    assert [json.loads(record.versions[0].value) for _, record in entries(lines, Columns("_id"))] == DOCUMENTS[:count]
+
+
+def test_only_a_count_makes_an_empty_list_the_result_of_a_query():
+    assert list(entries(['{"total_rows": 0, "offset": 0, "rows": []}'], Columns("_id"))) == []
+    ((_, problem),) = entries(['{"id": 7, "retries": 0, "hosts": []}'], Columns("_id"))
+    assert "there is no field '_id'" in str(problem)
+
+
 def test_list_of_documents_is_never_guessed():
     with pytest.raises(ConfigError, match="several places have the field '_id': users, posts"):
         next(entries([json.dumps({"users": DOCUMENTS, "posts": DOCUMENTS})], Columns("_id")))
@@ -392,6 +407,7 @@ def test_list_of_documents_is_never_guessed():
     "members",
     [
         {"tags": ["a", "b"], "empty": [], "limit": 5},
+        {"counter": 0, "retries": 0, "hosts": []},
         {"anna": {"orders": DOCUMENTS}, "bob": {"orders": []}},
         {f"cart/{number}": DOCUMENTS for number in range(21)},
     ],
