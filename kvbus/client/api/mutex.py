@@ -23,15 +23,16 @@ def exclusive[Owner: Guarded, **P, T](
 
     @wraps(method)
     def locked(owner: Owner, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        is_acquired = False
         try:
-            owner.mutex.acquire()
+            is_acquired = owner.mutex.acquire()
             return method(owner, *args, **kwargs)
         finally:
-            # A handler could raise at the start of ``suppress``.
-            try:  # noqa: SIM105
+            # A handler may have raised during the wait for the mutex, or just after it. Only the mutex knows which.
+            try:
                 owner.mutex.release()
             except RuntimeError:
-                # The exception has interrupted the wait for the mutex.
-                pass
+                if is_acquired:
+                    raise
 
     return locked

@@ -149,7 +149,9 @@ def iterating(open_iterator, keys_of, *, is_endless):
 
         seen, prefix = [], f"{key}/"
         iterator = open_iterator(client, prefix) if is_endless else None
-        client.put_many({f"{prefix}{number}": "1" for number in range(ITEMS)})
+        # The client's own write could already receive the changes, which would leave the iterator no work.
+        with Client(client._addresses) as writer:
+            writer.put_many({f"{prefix}{number}": "1" for number in range(ITEMS)})
         iterator = iterator or open_iterator(client, prefix)
         interruptibly(read)
         if len(seen) < ITEMS or not is_endless:

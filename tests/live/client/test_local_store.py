@@ -4,7 +4,6 @@ import asyncio
 import errno
 import fcntl
 import os
-import pickle
 import shlex
 import shutil
 import signal
@@ -14,6 +13,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from copy import deepcopy
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from time import monotonic
 
@@ -350,7 +350,7 @@ def test_serialised_copy_opens_clients_but_closes_nothing(folder):
         descriptors = len(os.listdir("/dev/fd"))
         deepcopy(store).close()
         assert len(os.listdir("/dev/fd")) == descriptors
-        with pickle.loads(pickle.dumps(store)).client() as client:  # noqa: S301
+        with ForkingPickler.loads(ForkingPickler.dumps(store)).client() as client:
             assert client.incr("count") == 1
 
 
