@@ -23,7 +23,7 @@ from kvbus.client.failures import rejected_field
 from kvbus.client.machine.hedging import Request
 from kvbus.client.machine.watches import WatchRequest
 from kvbus.client.naming import RESULT_PREFIX
-from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, as_deletion, plain_outcome
+from kvbus.client.replies import GetReply, Outcome, TxnConflict, TxnReply, as_deletion, plain_outcome, revised_get
 from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
@@ -145,7 +145,10 @@ class RepeatedCall:
             expect = dict(zip(reads["get"], (each.rev for each in before.reads), strict=True))
             outcome = yield from self._commit({**writes, "expect": (*(expect | conditions).items(),)})
             if isinstance(outcome, TxnReply):
-                return outcome if outcome.replayed else outcome._replace(reads=before.reads)
+                # A key that had to be missing may have been deleted only after the read.
+                pairs = zip(reads["get"], before.reads, strict=True)
+                earlier = [revised_get([], 0) if conditions.get(key) == 0 else reply for key, reply in pairs]
+                return outcome if outcome.replayed else outcome._replace(reads=earlier)
             if not isinstance(outcome, TxnConflict):
                 return outcome
             current = outcome.current

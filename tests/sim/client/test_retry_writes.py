@@ -151,6 +151,14 @@ def test_own_receipt_returns_the_earlier_values_and_a_replay_the_current_ones(wo
     assert sum("put" in request for request in faulty.requests) == 1
 
 
+def test_key_that_had_to_be_missing_is_returned_as_missing(world, key):
+    faulty = Faulty(world, "tags")
+    faulty.other.put(key, "old")
+    faulty.hold_request(meanwhile={"op": "delete", "key": key})
+    reply = faulty.client.txn(expect={key: 0}, get=[key], put={key: "new"}, id="create")
+    assert (reply.replayed, reply.reads[0].values, reply.reads[0].rev) == (False, [], 0)
+
+
 def lose_reply_to_retirement(faulty):
     def on_request(address, body):
         if (request := decode_map(body)).get("retire") and not retirements:
