@@ -22,13 +22,18 @@ from kvbus import (
     NoQuorum,
     Overloaded,
     RequestTimeout,
+    Siblings,
     UnknownKeyspace,
     Unreachable,
 )
+from kvbus.client.collection.view import ChangeDecoder
+from kvbus.client.sync.collection import ItemChanges
+from kvbus.client.sync.watch import Changes
 
 KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags", "history_ms": 3_600_000},
     "typed": {"mode": "cp", "typed": True},
+    "siblings": {},
 }
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
 seeded = pytest.mark.parametrize("rng", range(2), indirect=True)
@@ -315,6 +320,31 @@ async def test_feed_keeps_raising_at_an_invalid_value(kvbus_cluster):
                 async for _ in batches:
                     pass
     assert await anext(batches, None) is None
+
+
+def test_listing_continues_after_siblings(kvbus_cluster):
+    with kvbus_cluster.client(keyspace="siblings") as client:
+        client.put_many([(key, value, b"") for key in ("n/a", "n/b") for value in "12"])
+        items = numbers(client).items()
+        for _ in range(2):
+            with pytest.raises(Siblings):
+                next(items)
+        assert next(items, None) is None
+
+
+@pytest.mark.asyncio
+async def test_blocking_watch_continues_after_siblings(kvbus_cluster):
+    async with kvbus_cluster.async_client(keyspace="siblings") as client:
+        await client.put_many([("n/a", value, b"") for value in "12"])
+        async with client.watch("n/") as source:
+            await asyncio.sleep(1)
+            await client.put("n/a", "3")
+            await asyncio.sleep(1)
+            # A blocking client cannot watch a simulated cluster, so its iterator reads the changes of this watch.
+            changes = ItemChanges(Changes(source.state, pytest.fail), ChangeDecoder(numbers(client)._view, (), "raise"))
+            with pytest.raises(Siblings):
+                next(changes)
+            assert next(change for change in changes if change.key) == ("a", 3)
 
 
 def test_listing_that_is_not_sorted_keeps_raising(kvbus_cluster):
