@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import fcntl
+import gc
 import os
 import shlex
 import shutil
@@ -276,6 +277,19 @@ def test_close_leaves_a_dropped_store_open_while_it_may_be_in_use(folder, uses_u
         assert client.incr("count") == 1
     unclosed.popitem()[1].close()
     assert not node_of(folder).is_running()
+
+
+def test_close_knows_the_clients_of_a_store_that_was_dropped_in_a_reference_cycle(folder, monkeypatch):
+    monkeypatch.setattr("kvbus.local.store_folder._unclosed", unclosed := {})
+    cycle = [LocalStore(folder)]
+    cycle.append(cycle)
+    with cycle[0].client() as client:
+        del cycle
+        gc.collect()
+        with pytest.warns(ResourceWarning, match="never closed"):
+            LocalStore(folder).close()
+        assert client.incr("count") == 1
+    unclosed.popitem()[1].close()
 
 
 def test_async_client_does_not_wait_for_a_restart(folder):
