@@ -10,7 +10,7 @@ from functools import partial
 from os import urandom
 from typing import Any
 
-from celery import states
+from celery import VERSION, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
@@ -26,6 +26,9 @@ from kvbus.contrib.expiring_values import shared_client, to_ttl_ms
 from kvbus.contrib.outages import FAILOVER_SECONDS, OUTAGES, logger, through_failover
 from kvbus.contrib.split_values import SplitValues
 from kvbus.errors import ConfigError, Conflict, TooLarge
+
+if VERSION < (5, 7):
+    raise ConfigError("the kvbus result backend needs Celery 5.7 or later; run: pip install --upgrade celery")
 
 _CLIENT_OPTIONS = ("key", "deadline_ms")
 _read_seconds = ContextVar("kvbus_read_seconds", default=0.0)

@@ -1,5 +1,6 @@
 """The Celery backend's chords and large results. The tests call the backend as a worker does."""
 
+import runpy
 import sys
 from functools import partial
 from itertools import count
@@ -12,7 +13,8 @@ from celery.canvas import Signature
 from celery.exceptions import ChordError
 from kombu.exceptions import EncodeError
 
-from kvbus import ClientError, RequestTimeout
+from kvbus import ClientError, ConfigError, RequestTimeout
+from kvbus.contrib import celery as backend_module
 from kvbus.contrib.chords import Chord
 
 KEYSPACES = {"keys": "cp", "tags": {"mode": "cp", "placement": "tags"}}
@@ -197,3 +199,9 @@ def test_always_retry_outlasts_an_outage_and_repeats_a_write_under_its_id(app, k
     kvbus_cluster.pause("n1")
     monkeypatch.setattr(backend, "_sleep", lambda _: kvbus_cluster.resume("n1"))
     assert app.AsyncResult("task").result == 42
+
+
+def test_an_earlier_celery_is_refused_with_the_command_that_upgrades_it(monkeypatch):
+    monkeypatch.setattr("celery.VERSION", (5, 6, 3))
+    with pytest.raises(ConfigError, match="pip install --upgrade celery"):
+        runpy.run_path(backend_module.__file__)

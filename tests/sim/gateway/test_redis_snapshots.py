@@ -61,7 +61,7 @@ def test_mget_of_more_keys_than_a_transaction_fails_while_they_keep_changing(clu
         other.incr("0")
 
     write_before(gateway, ["get_many"], write)
-    assert redis("MGET", *range(1025)) == Fails("^TRYAGAIN other clients kept changing")
+    assert redis("MGET", *range(1025)) == Fails("^TRYAGAIN other clients kept changing.*at most 1024 keys")
 
 
 def test_mget_fails_if_its_check_fails(gateway):
