@@ -208,6 +208,9 @@ def _line(error: KvbusError) -> str:
 
 
 def _lacks_replicas(error: ClientError) -> bool:
+    if error.details.get("cause") == "data_lost":
+        # The message names its own remedy, which needs no new cluster.
+        return False
     alive, required = error.details.get("alive"), error.details.get("required")
     return isinstance(error, NoQuorum) and isinstance(alive, int) and isinstance(required, int) and alive < required
 

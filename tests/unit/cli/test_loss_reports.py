@@ -11,13 +11,14 @@ from typer.testing import CliRunner
 from kvbus.cli.cluster import accept_loss
 from kvbus.cli.connection import node_views
 from kvbus.cli.main import app
+from kvbus.cli.output import print_error
 from kvbus.cli.status.findings import findings
 from kvbus.cli.status.survey import NodeReport, Survey
 from kvbus.core.topology import Topology
 from kvbus.core.topology.loss_report import LossReport
 from kvbus.core.topology.losses import NO_LOSSES, GroupLoss, Losses, Outcome
 from kvbus.core.topology.member import Member, MemberHealth
-from kvbus.errors import BadRequest
+from kvbus.errors import BadRequest, NoQuorum
 
 NAMES = ("n1", "n2", "n3")
 AP = {"mode": "ap", "n": 3, "r": 2, "w": 2, "availability": "always"}
@@ -270,3 +271,9 @@ def test_accept_loss_denies_no_loss_while_requests_are_refused_for_lack_of_data(
 def test_accept_loss_is_not_done_while_a_further_loss_awaits_its_record(run):
     result, _ = run(survey_with(WEAKENED), survey_with(ENDED, stats=AWAITING), options=("--yes", "--timeout", "0"))
     assert (result.exit_code, "may not be on record yet" in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize(("details", "advises_salvage"), [({}, True), ({"cause": "data_lost"}, False)])
+def test_refusal_for_lost_data_advises_no_salvage(details, advises_salvage, capsys):
+    print_error(NoQuorum("refused", details={"required": 2, "alive": 1, **details}))
+    assert ("--cl one" in capsys.readouterr().err) == advises_salvage
