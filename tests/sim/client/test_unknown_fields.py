@@ -191,7 +191,7 @@ LISTS = [
 CEM = {"name": "Cem"}
 
 
-@pytest.mark.parametrize("kind", LISTS, ids=str)
+@pytest.mark.parametrize("kind", LISTS, ids=lambda kind: str(kind).partition(", After")[0])
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -207,7 +207,7 @@ def test_the_unknown_fields_of_an_item_follow_it(client, kind, change, expected)
     assert sorted(result, key=lambda each: each["name"]) == expected
 
 
-@pytest.mark.parametrize("kind", LISTS, ids=str)
+@pytest.mark.parametrize("kind", LISTS, ids=lambda kind: str(kind).partition(", After")[0])
 @pytest.mark.parametrize("new", [Person("Anna"), Person("Anne")])
 def test_a_replaced_item_with_unknown_fields_is_refused(client, kind, new):
     with pytest.raises(InvalidValue, match=r"'is_blocked'.*in place"):
