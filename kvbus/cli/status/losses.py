@@ -32,7 +32,7 @@ class ClusterLosses(NamedTuple):
         keyspaces = list(cast("Mapping[str, object]", hello["keyspaces"]))
         raft = [name for name in keyspaces if keyspace_capabilities(hello, name).uses_raft_groups]
         others = [name for name in keyspaces if name not in raft]
-        members = list(dict.fromkeys([*report.members, *report.incomplete_members]))
+        members = report.all_members
         again = [name for name in members if name in survey.reports and survey.reports[name].has_data_again]
         owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
         nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])

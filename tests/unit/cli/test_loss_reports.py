@@ -277,3 +277,8 @@ def test_accept_loss_is_not_done_while_a_further_loss_awaits_its_record(run):
 def test_refusal_for_lost_data_advises_no_salvage(details, advises_salvage, capsys):
     print_error(NoQuorum("refused", details={"required": 2, "alive": 1, **details}))
     assert ("--cl one" in capsys.readouterr().err) == advises_salvage
+
+
+def test_members_of_a_weakened_partition_are_listed_only_as_incomplete():
+    report = LossReport.from_reply(survey_with(WEAKENED).topology)
+    assert (report.members, report.incomplete_members, report.all_members) == ([], ["n2", "n3"], ["n2", "n3"])
