@@ -39,7 +39,7 @@ AREAS = {
             *_in("unit/core", "test_restored_keys test_transaction_order"),
             "conformance/test_modes.py",
             *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans"),
-            *_in("sim/operations", "test_incr_ids test_touch test_transactions test_ttl"),
+            *_in("sim/operations", "test_incr_ids test_touch test_transaction_conditions test_transactions test_ttl"),
             "sim/client/test_direct_gets.py",
         ),
     ),
@@ -114,6 +114,7 @@ AREAS = {
         ),
         tests=(
             *_in("sim/ap", "test_reads_of_lost_partitions test_quorums test_local_levels test_sloppy_quorum"),
+            "sim/operations/test_typed_faults.py",
             "sim/client/test_direct_gets.py",
         ),
     ),

@@ -91,6 +91,21 @@ def test_stale_coordinator_also_removes_what_it_has_missed(monkeypatch):
     assert fresh.get("touched", with_ttl=True).ttl_ms is not None
 
 
+def test_coordinator_with_an_outdated_record_also_removes_what_it_has_missed(monkeypatch):
+    world, receive_frames = started(repair_seconds=3600), Process.receive_frames
+    fresh, stale = world.client("n2"), world.client("n1")
+    fresh.add("set", "old", w=3)
+
+    def drop_writes(process, peer, sent):
+        is_stale = process is world.processes["n1"]
+        receive_frames(process, peer, [frame for frame in sent if not (is_stale and frame[0] == frames.WRITE)])
+
+    monkeypatch.setattr(Process, "receive_frames", drop_writes)
+    fresh.add("set", "missed")
+    assert stale.remove("set", "missed").removed == 1
+    assert fresh.members("set", cl="all") == {b"old"}
+
+
 def test_put_replaces_what_its_coordinator_has_missed_although_a_removal_races_with_it():
     world, replies = started(), []
     putter, remover, other = world.open_plain_client("n1"), world.open_plain_client("n1"), world.client("n2")

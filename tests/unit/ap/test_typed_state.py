@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from kvbus.core.typed.values import ABSENT, TypedValue, decode_value, encode_value
-from kvbus.core.typed.writes import Edit, Increment, Result, decode_write
+from kvbus.core.typed.writes import Edit, Increment, Result, Touch, decode_write
 from kvbus.errors import BadRequest, TooLarge, WrongType
 from kvbus_modes.ap.versions.expiry import dead_since
 from kvbus_modes.ap.versions.record import decode_record, encode_record
@@ -144,6 +144,12 @@ def test_write_without_ttl_keeps_the_ttl_and_put_drops_it(a):
     assert not a.read(2000)
     a.write(TypedValue(b"v"))
     assert fold(a.record, NOW).expiry_ms == inf
+
+
+def test_touch_without_a_ttl_removes_the_ttl(a):
+    a.write(add(b"x"), expiry_ms=2000)
+    a.write(Touch())
+    assert a.read(9000).members == {b"x"}
 
 
 def test_increment_sets_a_ttl_only_on_a_new_counter(a):

@@ -50,3 +50,11 @@ def test_change_that_three_voters_have_decided_needs_no_further_member():
     # The cluster has shrunk before the proposer sees that its change is in effect.
     decided = change(second_document(2))
     assert guard.outcome(guard.apply(decided), {}, 0.0) is decided
+
+
+def test_change_that_is_proposed_again_by_a_sole_voter_waits_for_the_other_owner():
+    guard = SoleVoterGuard(change, Links(0, 3), DEADLINE)
+    guard.apply(second_document(3))
+    # Another change has won, and has left this node as the only voter.
+    decided = guard.apply(second_document(2))
+    assert guard.outcome(decided, {}, 0.0) is None

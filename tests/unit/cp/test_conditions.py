@@ -93,6 +93,12 @@ def test_unknown_condition_does_not_hold():
     assert evaluated(request, make_record(7, b"v", 0))[1] == (0, UNMET)
 
 
+def test_condition_with_an_extension_of_another_length_is_a_conflict():
+    request = request_for(7, expiry=0)
+    request.expected = [request.expected[0] + b"\1"]
+    assert evaluated(request, make_record(7, b"v", 0))[1] == (0, CONFLICT)
+
+
 def remove(recent, first, *keys):
     """Apply one deletion for each key, together."""
     recent.advance(first, first + len(keys) - 1)

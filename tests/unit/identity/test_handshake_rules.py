@@ -404,6 +404,13 @@ def test_node_that_has_gone_back_in_time_rebuilds_and_accepts_nobody_until_it_re
         assert shake.is_rebuilding is rebuilds
 
 
+def test_rollback_is_dated_by_the_time_at_which_the_peer_saw_the_lost_position():
+    shake = receiver()
+    shake.rollbacks.unchecked_since_ms = 1000
+    shake.check_hello(replace(PEER, knows_position=UNKNOWN_START, knows_position_at_ms=2000))
+    assert shake.rollbacks.restored_at_ms() == 2000
+
+
 @pytest.mark.parametrize(
     ("joined", "hello", "min_incarnation"),
     [

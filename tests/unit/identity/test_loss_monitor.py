@@ -7,12 +7,14 @@ import pytest
 
 from kvbus.core.backup.revisions import rev_base_after_copy
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.placement.tags import key_partition
 from kvbus.core.remains import Remains
+from kvbus.core.tick import Effects
 from kvbus.core.topology import Topology, switch
 from kvbus.core.topology.changes import force_remove_members
 from kvbus.core.topology.losses import Consent, GroupLoss, Losses, Outcome
 from kvbus.errors import BadRequest
-from kvbus.identity.loss_monitor import DirectoryFacts, LossMonitor
+from kvbus.identity.loss_monitor import DirectoryFacts, LossMonitor, trace_losses
 from kvbus.identity.loss_rules import DirectoryReport
 from kvbus.plugins import capabilities_of, mode_plugin
 from kvbus.ports.mode import DataState
@@ -37,22 +39,24 @@ class Node:
         epoch=EPOCH,
         loss=None,
         size=3,
+        partition_count=1,
         restore=None,
         w=2,
+        placement="keys",
         has_copied_logs=False,
         **losses,
     ):
         """``restore`` is "copy" for a directory that knows that it is one, and "rollback" if a peer has noticed it."""
         members = [member(f"n{i + 1}") for i in range(size)]
-        self.topology = Topology.first(members=members, partitions=1, replicas=size)
+        self.topology = Topology.first(members=members, partitions=partition_count, replicas=size)
         losses = Losses(groups={0: loss}, epoch=loss.epoch, **losses) if loss else Losses(**losses)
         self.topology.update(replace(self.topology.state, epoch=epoch, losses=losses))
         self.links, self.unmet, self.is_adopting, self._remains = SimpleNamespace(diverged_peers=0), 0, False, remains
-        keyspaces = {"default": Keyspace(name="default", mode=mode, w=w)}
+        keyspaces = {"default": Keyspace(name="default", mode=mode, w=w, placement=placement)}
         context = SimpleNamespace(
             me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=restore == "copy"
         )
-        readiness = SimpleNamespace(
+        self.readiness = SimpleNamespace(
             is_rebuilding=is_emptied or restore is not None,
             is_adopting=lambda: self.is_adopting,
             unmet_members=lambda: self.unmet,
@@ -64,7 +68,7 @@ class Node:
         )  # fmt: skip
         self.events, self.state = [], DataState.CURRENT
         capabilities = {mode: capabilities_of(mode_plugin(mode))}
-        self.monitor = LossMonitor(context, {mode: self}, capabilities, readiness, directory)
+        self.monitor = LossMonitor(context, {mode: self}, capabilities, self.readiness, directory)
 
     def remains(self):
         return {0: self._remains} if self._remains else {}
@@ -409,6 +413,19 @@ def test_switch_neither_begins_nor_commits_while_its_keyspace_reports_lost_keys_
         assert node.monitor.spare_volumes(lambda _: after, document) is after
 
 
+@pytest.mark.parametrize("is_own_partition", [True, False])
+def test_switch_of_a_keyspace_in_one_partition_is_refused_only_if_that_partition_is_lost(is_own_partition):
+    node = Node(None, mode="ap", placement="one", partition_count=2)
+    own = key_partition("default", "one", b"", node.topology.shift)
+    before = replace(node.topology.state, losses=Losses(partitions=frozenset([own if is_own_partition else 1 - own])))
+    after = switch.prepare(before, Keyspace(name="default", mode="other", generation=1), "run")
+    if is_own_partition:
+        with pytest.raises(BadRequest, match="accept-loss"):
+            node.monitor.spare_volumes(lambda _: after, before)
+    else:
+        assert node.monitor.spare_volumes(lambda _: after, before) is after
+
+
 @pytest.mark.parametrize(
     "losses", [{"emptied": {1: "d1"}}, {"weakened_by": {1: "d1"}}, {"loss": GroupLoss(Outcome.LOST, 3, {1: "d1"})}]
 )
@@ -444,6 +461,28 @@ def test_only_ap_data_waits_for_reports(mode, waits):
     assert node.monitor.movable([0]) == ([] if waits else [0])
     node.topology.update(replace(node.topology.state, owners=((0, 2),)))
     assert node.monitor.may_end_rebuild() is not waits
+
+
+LOST_GROUP = Losses(groups={0: GroupLoss(Outcome.LOST, 3, {1: "d1"})})
+LOST_PARTITION = Losses(partitions=frozenset([0]), emptied={1: "d1"})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "events"),
+    [
+        pytest.param(Losses(), Losses(), [], id="no loss"),
+        pytest.param(Losses(), LOST_GROUP, ["data_lost"], id="group is lost"),
+        pytest.param(Losses(), LOST_PARTITION, ["data_lost"], id="partition is lost"),
+        pytest.param(LOST_GROUP, LOST_GROUP, [], id="group stays lost"),
+        pytest.param(LOST_PARTITION, LOST_PARTITION, [], id="partition stays lost"),
+        pytest.param(LOST_GROUP, Losses(), ["data_loss_ended"], id="loss of a group ends"),
+        pytest.param(LOST_PARTITION, Losses(), ["data_loss_ended"], id="loss of a partition ends"),
+    ],
+)
+def test_log_reports_only_the_beginning_and_the_end_of_a_loss(before, after, events):
+    document, out = Node(None).topology.state, Effects()
+    trace_losses(replace(document, losses=before), replace(document, losses=after), out)
+    assert [event for event, _ in out.traces] == events
 
 
 # ── copies ──
@@ -489,6 +528,21 @@ def test_copy_reports_a_replica_only_when_it_has_met_its_group(remains, has_copi
     assert (0 in node.monitor.report().groups) is is_reported
 
 
+def test_copy_that_has_gone_back_is_not_plain_outside_a_rebuild():
+    node = Node(COPIED, has_copied_logs=True, restore="rollback")
+    node.readiness.is_rebuilding = False
+    assert not node.monitor.report().is_plain_copy
+
+
+def test_group_whose_copies_have_no_data_counts_as_a_new_loss():
+    remains = COPIED._replace(has_data=False, has_lost=True)
+    node = Node(remains, has_copied_logs=True)
+    for peer in (1, 2):
+        node.monitor.record_report(peer, EPOCH, DirectoryReport(f"d{peer}", False, False, False, {0: remains}, True))
+    losses = node.next_document().losses
+    assert (losses.groups[0].outcome, losses.epoch) == (Outcome.LOST, EPOCH + 1)
+
+
 def test_copies_continue_with_the_margin_of_a_restore_and_record_no_loss():
     node = Node(COPIED, has_copied_logs=True)
     for peer in (1, 2):
@@ -496,6 +550,17 @@ def test_copies_continue_with_the_margin_of_a_restore_and_record_no_loss():
         node.monitor.record_report(peer, EPOCH, report)
     after = node.next_document()
     assert (after.losses.groups[0].outcome, after.losses.epoch) == (Outcome.ACCEPTED, 0)
+    assert after.keyspaces[0].rev_base == rev_base_after_copy(0, NOW_MS)
+
+
+def test_revisions_get_the_larger_margin_if_copies_and_an_accepted_loss_continue_together():
+    node = Node(COPIED, has_copied_logs=True, partition_count=2, consents=(Consent(EPOCH, frozenset([1]), ()),))
+    node.remains = lambda: {0: COPIED, 1: COPIED}
+    lost = COPIED._replace(has_lost=True)
+    node.monitor.record_report(1, EPOCH, DirectoryReport("d1", False, False, False, {0: lost, 1: lost}, True))
+    node.monitor.record_report(2, EPOCH, DirectoryReport("d2", False, False, False, {0: INTACT, 1: lost}))
+    after = node.next_document()
+    assert after.losses.groups_with(Outcome.ACCEPTED) == [0, 1]
     assert after.keyspaces[0].rev_base == rev_base_after_copy(0, NOW_MS)
 
 

@@ -58,3 +58,9 @@ def test_file_of_the_first_format_is_read_unless_it_is_corrupt(damage, lsn):
     disk, body = MemoryDisk(), pack("<IQQ", 1, PEER.start_id, 8)
     disk.replace("peers.state", body + pack("<I", crc32(body) ^ damage))
     assert PeerPositionsFile(disk).load(IDENTITY).peer_positions == {"n2": PEER._replace(lsn=lsn)}
+
+
+def test_file_of_an_unknown_format_adds_nothing():
+    disk, body = MemoryDisk(), pack("<IQQQ", 3, PEER.start_id, 8, 2000)
+    disk.replace("peers.state", body + pack("<I", crc32(body)))
+    assert PeerPositionsFile(disk).load(IDENTITY) == IDENTITY
