@@ -114,6 +114,7 @@ AREAS = {
         ),
         tests=(
             *_in("sim/ap", "test_reads_of_lost_partitions test_quorums test_local_levels test_sloppy_quorum"),
+            "sim/ap/test_tombstone_gc.py",
             "sim/operations/test_typed_faults.py",
             "sim/client/test_direct_gets.py",
         ),

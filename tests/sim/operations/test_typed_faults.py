@@ -1,5 +1,6 @@
 """Typed keyspaces under network partitions, fallbacks and tombstone collection, and the rules for creating them."""
 
+from dataclasses import replace
 from itertools import accumulate
 
 import pytest
@@ -166,6 +167,34 @@ def test_best_effort_put_goes_ahead_as_degraded_if_its_read_gets_no_response(mon
     assert client.put("key", "v", deadline_ms=300).degraded
     with pytest.raises(RequestTimeout):
         client.put("key", "strict", cl="quorum", deadline_ms=300)
+
+
+def test_read_and_write_of_a_put_share_one_deadline():
+    world = started()
+    client = world.client("n1")
+    client.get("key")
+    world.rule([("n2", "n1"), ("n3", "n1")], BadLine(delay=0.2))
+    with pytest.raises(RequestTimeout):
+        client.put("key", "v", cl="quorum", deadline_ms=300)
+
+
+def test_put_is_forwarded_if_its_coordinator_stops_being_a_replica_during_the_read():
+    world, replies = started(4), []
+    coordinator = world.owners("default", b"key")[0]
+    others = [name for name in world.names if name != coordinator]
+    putter = world.open_plain_client(coordinator)
+    world.timeline.run(3)
+    world.rule([(name, coordinator) for name in others], BadLine(delay=0.05))
+    putter.ask({"op": "put", "key": b"key", "value": b"v"}, replies.append, patience=5)
+    world.timeline.run(0.02)
+    assert not replies
+    for process in world.processes.values():
+        topology = process.node.topology
+        owners = (tuple(topology.index[name] for name in others),) * len(topology.owners)
+        topology.update(replace(topology.state.next(), owners=owners, goal=owners))
+    world.timeline.run(1)
+    assert [reply["ok"] for reply in replies] == [True]
+    assert world.client(others[0]).get("key").value == b"v"
 
 
 def test_rebuilding_node_alone_accepts_a_removal_as_degraded():

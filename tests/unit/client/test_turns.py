@@ -10,6 +10,7 @@ from kvbus.client.api.turn import Turn
 from kvbus.client.machine.batching import Frame
 from kvbus.client.machine.per_key_order import KeyOrders
 from kvbus.client.machine.state_machine import ClientMachine
+from kvbus.client.machine.turns import TurnLines
 
 
 def turn(keys, kind="transact", *, wait_seconds=9, blocks=False):
@@ -46,6 +47,15 @@ def test_turns_start_in_order_on_each_key_and_delay_no_operation():
     assert outcomes(turns[1:3]) == [True, None]
     end(orders, turns[1])
     assert (turns[2].outcome, orders.awaits_turns) == (True, False)
+
+
+def test_turn_whose_end_was_never_reported_does_not_hold_its_line():
+    lines, first, second = TurnLines(), turn("a", "modify"), turn("a", "modify")
+    lines.join(first, 0.0)
+    lines.join(second, 0.0)
+    first.has_ended, second.deadline = True, 9.0
+    assert lines.overdue(1.0) == []
+    assert second.outcome is True
 
 
 def test_turn_that_ended_before_the_next_one_came_has_not_delayed_it():
