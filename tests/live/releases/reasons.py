@@ -32,14 +32,16 @@ class ContextBreak(Break):
     """A break after which a result differs only in having a context."""
 
     def explains(self, row, before, now):
-        return super().explains(row, before, now) and before.replace('"ctx": "NoneType"', '"ctx": "bytes"') == now
+        # The command line prints a context as text.
+        without = re.sub('"ctx": "(?:bytes|str)"', '"ctx": "NoneType"', now)
+        return super().explains(row, before, now) and before == without
 
 
 class DumpBreak(Break):
     """A break after which the records of a dump differ only in naming their keyspace."""
 
     def explains(self, row, before, now):
-        return super().explains(row, before, now) and before == re.sub(r', "dumped_from": "\w+"', "", now)
+        return super().explains(row, before, now) and before == re.sub(r', "dumped_from": "[^"]+"', "", now)
 
 
 REASONS = [
