@@ -16,7 +16,7 @@ _ID_WRAPPERS = ("$oid", "$uuid", "$numberInt", "$numberLong", "S", "N")
 """The wrappers of identifiers in MongoDB's Extended JSON and in DynamoDB's JSON."""
 _SHOWN_FIELDS = 10
 _MAX_WRAPPER_MEMBERS = 20
-_COUNT = re.compile(r"count|total(_?(count|rows|results|size))?", re.IGNORECASE)
+_COUNT = re.compile(r"_?count|total(_?(count|rows|results|size))?", re.IGNORECASE)
 _MAX_DEPTH = 2
 """How far below the item of a list its document may be, as in DynamoDB's ``PutRequest.Item``."""
 
@@ -94,8 +94,8 @@ def _document_lists(decoded: object) -> dict[str, Sequence[_Object]]:
         for name, value in _members(member).items()
         if uses[name] == 1
     }
-    # The reply to a query without results has an empty list beside a count of 0.
-    may_be_empty = any(
+    # The reply to a query without results has an empty list beside a count of 0. CouchDB counts the whole view instead.
+    may_be_empty = "total_rows" in members or any(
         _COUNT.fullmatch(name) and isinstance(member, Number) and member == "0" for name, member in members.items()
     )
     return {

@@ -95,7 +95,7 @@ class ClusterLosses(NamedTuple):
         return {
             "partitions": self.partitions,
             "lost": self._by_keyspace(report.refused, report.emptied),
-            "members": self.members,
+            "members": report.members,
             "members_with_data_again": self.with_data_again,
             "incomplete": self._by_keyspace(report.incomplete, report.weakened),
             "incomplete_members": report.incomplete_members,

@@ -13,6 +13,7 @@ from kvbus.cli.connection import node_views
 from kvbus.cli.main import app
 from kvbus.cli.output import print_error
 from kvbus.cli.status.findings import findings
+from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Survey
 from kvbus.core.topology import Topology
 from kvbus.core.topology.loss_report import LossReport
@@ -282,3 +283,8 @@ def test_refusal_for_lost_data_advises_no_salvage(details, advises_salvage, caps
 def test_members_of_a_weakened_partition_are_listed_only_as_incomplete():
     report = LossReport.from_reply(survey_with(WEAKENED).topology)
     assert (report.members, report.incomplete_members, report.all_members) == ([], ["n2", "n3"], ["n2", "n3"])
+
+
+def test_json_of_the_commands_lists_those_members_only_as_incomplete():
+    described = ClusterLosses.of(survey_with(WEAKENED)).as_map()
+    assert (described["members"], described["incomplete_members"]) == ([], ["n2", "n3"])

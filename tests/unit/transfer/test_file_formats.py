@@ -414,3 +414,10 @@ def test_list_of_documents_is_never_guessed():
 )
 def test_values_of_a_map_may_hold_lists(members):
     assert {key: json.loads(value) for key, value, _ in read(json.dumps(members).encode())[0]} == members
+
+
+@pytest.mark.parametrize("text", ['{"total_rows":5,"offset":0,"rows":[]}', '{"_rid":"x","Documents":[],"_count":0}'])
+def test_metadata_of_an_empty_result_does_not_become_keys(text):
+    assert list(entries([text], Columns("_id"))) == []
+    with pytest.raises(ConfigError, match="wraps a list of documents"):
+        next(entries([text]))
