@@ -44,14 +44,15 @@ settings.load_profile("ci" if IN_CI else "home")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=TIERS, help="Run only the test files of one tier (tests/tiers.py).")
+    parser.addoption("--tier", choices=TIERS, help="Run only the test files of one tier (tests/README.md).")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip the files of the other tier without importing them."""
+    """Skip the files of the other tiers without importing them."""
     tier = config.getoption("tier")
     if tier and collection_path.match("test_*.py"):
-        return tier_of(collection_path.relative_to(Path(__file__).parent).as_posix()) != tier or None
+        path = collection_path.relative_to(Path(__file__).parent).as_posix()
+        return tier_of(path, collection_path.read_text(encoding="utf-8")) != tier or None
     return None
 
 

@@ -3,7 +3,7 @@
 from kvbus.plugins import mode_plugin
 from kvbus.runtime.metrics import _RUNTIME_HELP, NodeCollector
 from kvbus.runtime.resources import resources
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 from tests.unit.storage.flushed_engine import flushed
 
 

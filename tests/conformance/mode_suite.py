@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvbus.ports.mode import ModePlugin
-from tests.sim.bench import Bench, Reply
-from tests.sim.durability import durable_copies
+from tests.sim.support.bench import Bench, Reply
+from tests.sim.support.durability import durable_copies
 
 OPERATIONS = {
     "get": "get",

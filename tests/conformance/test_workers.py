@@ -20,6 +20,9 @@ from kvbus.sim.timeline import Timeline
 from kvbus.sim.worker import InlineWorker
 from tests.programs import run_program
 
+pytestmark = pytest.mark.tier("data")
+
+
 PATIENCE_SECONDS = 60.0
 Pass = Callable[[Callable[[], bool]], None]
 

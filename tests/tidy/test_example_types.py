@@ -3,8 +3,13 @@
 import re
 import sys
 
+import pytest
+
 from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 APPLICATION = """
 from typing import assert_type

@@ -1,4 +1,4 @@
-"""The test tiers name files that exist, and a job of the GitHub workflow selects every test."""
+"""The markers of the test tiers take effect, and a job of the GitHub workflow selects every test."""
 
 import ast
 import re
@@ -7,6 +7,10 @@ from tests import tiers
 from tests.tidy.tree import CHECKOUT, Source, dotted, sources
 
 MARKERS = {"pytest.mark.slow": "-m slow", "pytest.mark.long": "-m long", "pytest.mark.skip": "never"}
+
+
+def tier_of(source):
+    return tiers.tier_of(source.path.removeprefix("tests/"), source.text)
 
 
 def selections_of(script):
@@ -37,7 +41,7 @@ def needed_selections(source):
             marks = [markers_in(each) for each in (*shared, *test.decorator_list)]
             needed.update(*marks)
             if all(None in each for each in marks):
-                needed.add(f"--tier {tiers.tier_of(source.path.removeprefix('tests/'))}")
+                needed.add(f"--tier {tier_of(source)}")
     is_collected = source.path.rpartition("/")[2].startswith("test_")
     return needed - {None} if is_collected or not needed else {"never"}
 
@@ -48,7 +52,8 @@ def test_a_job_selects_every_test():
 
 
 def test_each_guard_of_data_has_a_test_that_runs_for_every_change():
-    guards = [source for source in sources("tests") if source.path.removeprefix("tests/") in tiers._DATA_GUARDS]
+    guards = [source for source in sources("tests/live") if tier_of(source) == "data"]
+    assert guards
     assert [source.path for source in guards if not needed_selections(source) & selections_of(".ci/run")] == []
 
 
@@ -60,9 +65,20 @@ def test_markers_and_file_names_decide_the_selection():
     assert needed_selections(Source("tests/unit/a_tests.py", test)) == {"never"}
 
 
-def test_every_listed_file_exists():
-    assert [
-        path
-        for path in (*tiers._HEAVY, *tiers._SAMPLES, *tiers._NIGHTLY, *tiers._DATA_GUARDS)
-        if not (CHECKOUT / "tests" / path).exists()
-    ] == []
+def test_tier_marker_overrides_the_folder():
+    marker = 'pytest.mark.tier("quick")'
+    assert tiers.tier_of("sim/test_a.py", "pytestmark = pytest.mark.asyncio\n") == "data"
+    assert tiers.tier_of("sim/test_a.py", f"pytestmark = {marker}\n") == "quick"
+    assert tiers.tier_of("sim/test_a.py", f"pytestmark = [\n    pytest.mark.asyncio,\n    {marker},\n]\n") == "quick"
+
+
+def test_every_tier_marker_takes_effect():
+    """A marker on a single test would be ignored, and a misspelt tier would never run."""
+    ignored = [
+        source.path
+        for source in sources("tests")
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.Call) and dotted(node.func) == "pytest.mark.tier"
+        if ast.literal_eval(node.args[0]) not in {tier_of(source)}.intersection(tiers.TIERS)
+    ]
+    assert ignored == []

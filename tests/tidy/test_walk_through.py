@@ -6,7 +6,12 @@ import subprocess
 import sys
 from textwrap import dedent
 
+import pytest
+
 from tests.tidy.tree import CHECKOUT, SHIPPED, sources
+
+pytestmark = pytest.mark.tier("data")
+
 
 TEXT = (CHECKOUT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Adding an operation")[1].split("\n## ")[0]
 PROGRAM = """

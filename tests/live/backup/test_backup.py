@@ -30,6 +30,8 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
 
+pytestmark = pytest.mark.tier("data")
+
 
 def started(cluster, *arguments):
     command = [sys.executable, "-m", "kvbus", *map(str, arguments), "--dir", str(cluster.folder)]

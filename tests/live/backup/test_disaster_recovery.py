@@ -21,6 +21,9 @@ from tests.live.ports import free_base_port
 from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("data")
+
+
 PAGE = CHECKOUT / "docs/operations/disaster-recovery.md"
 KEYS = {b"key%d" % number: b"v" for number in range(10_000)}
 

@@ -17,6 +17,9 @@ from kvbus.transfer.export import open_output
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.single_node import client, kvbus, node
 
+pytestmark = pytest.mark.tier("data")
+
+
 __all__ = ["client", "kvbus", "node"]
 
 

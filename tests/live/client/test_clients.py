@@ -15,6 +15,9 @@ from kvbus.ports.mode import Limits
 from tests.fake_node import FakeNode, FakeStore
 from tests.live.polling import wait_for
 
+pytestmark = pytest.mark.tier("quick")
+
+
 Run = Callable[[Coroutine[object, object, None]], None]
 
 

@@ -19,6 +19,9 @@ from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.threads import in_threads
 
+pytestmark = pytest.mark.tier("data")
+
+
 CLIENTS = 6
 KEYS = [b"register-%d" % number for number in range(8)]
 PAUSE_SECONDS = 4.0

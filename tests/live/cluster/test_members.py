@@ -14,6 +14,9 @@ from tests.live.cluster_commands import kvbus
 from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.ports import free_base_port
 
+pytestmark = pytest.mark.tier("data")
+
+
 _PATIENCE = "60"
 
 

@@ -23,6 +23,9 @@ from tests.live.local_cluster import LocalCluster, local_cluster, run_kvbus
 from tests.live.ports import taken
 from tests.live.wire_socket import WireSocket, code_of
 
+pytestmark = pytest.mark.tier("data")
+
+
 LOAD = 2000
 
 

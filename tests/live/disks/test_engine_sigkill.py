@@ -12,6 +12,9 @@ from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus_storage import open_engine
 from kvbus_storage.options import EngineOptions
 
+pytestmark = pytest.mark.tier("data")
+
+
 _ROUNDS = 10
 _KEYS = 50
 

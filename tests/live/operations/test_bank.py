@@ -18,6 +18,9 @@ from tests.live.bulk_data import empty_directory
 from tests.live.cluster_commands import run_on
 from tests.live.local_cluster import local_cluster
 
+pytestmark = pytest.mark.tier("data")
+
+
 SETTINGS = """
 [keyspaces.tags]
 mode = "cp"

@@ -18,6 +18,9 @@ from tests.feed_guide import ADD_KEYSPACE, PROGRAM
 from tests.live import polling
 from tests.live.local_cluster import local_cluster
 
+pytestmark = pytest.mark.tier("data")
+
+
 WRITERS, KEYS, WRITES_PER_FAULT = 3, 300, 200
 wait_for = partial(polling.wait_for, seconds=90, pause_seconds=0.1)
 

@@ -6,7 +6,11 @@ Source: DeCandia et al., "Dynamo" (2007), figure 3.
 import json
 from typing import cast
 
+import pytest
+
 from tests.live.local_cluster import LocalCluster, run_kvbus
+
+pytestmark = pytest.mark.tier("quick")
 
 
 class Person:

@@ -17,6 +17,9 @@ from kvbus.local.temporary import TemporaryCluster
 from tests.live.local_cluster import local_cluster
 from tests.live.polling import wait_for
 
+pytestmark = pytest.mark.tier("data")
+
+
 CP = {"default": {"mode": "cp"}}
 
 

@@ -12,6 +12,9 @@ import pytest
 from tests.live.local_cluster import LocalCluster
 from tests.live.wire_socket import Reply, WireSocket, code_of
 
+pytestmark = pytest.mark.tier("data")
+
+
 SEED = 20_260_802
 
 

@@ -5,8 +5,13 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from kvbus import AsyncClient
 from tests.live.local_cluster import local_cluster
+
+pytestmark = pytest.mark.tier("data")
+
 
 ACCOUNTS = [f"{{bank}}/{number}" for number in range(4)]
 

@@ -13,8 +13,8 @@ from kvbus_modes.ap.repair.two_rounds import GARBAGE_COLLECTION_JOB
 from kvbus_modes.ap.versions.context import Context
 from kvbus_modes.ap.versions.record import decode_record
 from tests.scripts.runner import index_of, name_of
-from tests.sim.bench import Bench
-from tests.sim.repairs import fill
+from tests.sim.support.bench import Bench
+from tests.sim.support.repairs import fill
 
 DELAY_SECONDS = 0.001
 SETTLE_SECONDS = 0.1

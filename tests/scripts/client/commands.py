@@ -16,7 +16,7 @@ from kvbus.sim.world import address_of
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.workloads.script import ScriptOperation
 from kvbus.wire.cbor import decode_map
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 CLIENT_SIDE = -2
 """The network endpoint that stands for the client in the faults of links."""

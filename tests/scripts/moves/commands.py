@@ -3,8 +3,8 @@
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.torture.checks.raft_invariants import raft_groups_of
-from tests.sim.rebalancing import wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.worlds import settled_world
 
 SETTLE_SECONDS = 6.0
 """The time that passes after a fault, which is enough for an election."""

@@ -10,9 +10,9 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import PeerProtocolError
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames, merkle_trees
-from tests.sim.bench import Bench, cut_off
-from tests.sim.repairs import are_equal, copies, fill, repair
-from tests.sim.worlds import settled_world
+from tests.sim.support.bench import Bench, cut_off
+from tests.sim.support.repairs import are_equal, copies, fill, repair
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize("lone", range(3))

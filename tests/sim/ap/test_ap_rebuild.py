@@ -10,10 +10,10 @@ import pytest
 from kvbus.errors import ClientError, NoQuorum, RequestTimeout, ShuttingDown
 from kvbus_modes.ap.repair.background import PeerCannotServe
 from kvbus_modes.ap.repair.reconciliation import Reconciler
-from tests.sim.flushed import KEYS, flushed, value_of
-from tests.sim.rebuilds import wait_until_ready
-from tests.sim.restarts import emptied, restart
-from tests.sim.worlds import settled_world
+from tests.sim.support.flushed import KEYS, flushed, value_of
+from tests.sim.support.rebuilds import wait_until_ready
+from tests.sim.support.restarts import emptied, restart
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])

@@ -11,9 +11,9 @@ from kvbus.core.topology.features import FEATURES
 from kvbus.errors import BadRequest
 from kvbus.sim import world as world_module
 from kvbus.testing.plugin import _simulated
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.worlds import settled_world
 
 LOCAL = {"r": "local_quorum", "w": "local_quorum"}
 ADDRESSES = {name: f"tcp://n9:{port}" for port, name in enumerate(("client", "peer", "gossip"), 1)}

@@ -2,8 +2,8 @@
 
 from copy import deepcopy
 
-from tests.sim.node_requests import ask
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask
+from tests.sim.support.worlds import settled_world
 
 
 def test_write_after_a_crash_does_not_reuse_the_dot_of_a_lost_write():

@@ -11,8 +11,11 @@ from kvbus.ports.mode import Limits
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.versions.siblings import EPOCH_BITS
 from tests.programs import output_of
-from tests.sim.bench import Bench, Reply
+from tests.sim.support.bench import Bench, Reply
 from tests.tidy.tree import CHECKOUT
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 DEADLINE_MS = 1000
 

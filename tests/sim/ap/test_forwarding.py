@@ -10,7 +10,7 @@ from kvbus.wire.cbor import decode_map
 from kvbus.wire.peer_frames import HEAD_BYTES, unpack_head
 from kvbus_modes.ap import MODE
 from kvbus_modes.ap.frames import FORWARD, FORWARD_ANSWER
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 def owners(world: Bench, key: bytes) -> tuple[int, ...]:

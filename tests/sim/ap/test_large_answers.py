@@ -7,8 +7,11 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import MAX_FRAME_BYTES, pack_head, unpack_head
 from kvbus_modes.ap.frames import READ, READ_ANSWER, READ_ANSWER_BYTES
-from tests.sim.bench import Bench, Reply
-from tests.sim.copies import store, version
+from tests.sim.support.bench import Bench, Reply
+from tests.sim.support.copies import store, version
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 MIB = 1 << 20
 

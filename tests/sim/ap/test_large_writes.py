@@ -8,8 +8,8 @@ from kvbus.wire.client_requests import RequestParser, ServedKeyspace
 from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.ap.coordinator.dispatch import OPERATIONS
 from kvbus_modes.ap.frames import WRITE
-from tests.sim.bench import Bench
-from tests.sim.copies import store, version
+from tests.sim.support.bench import Bench
+from tests.sim.support.copies import store, version
 
 MIB = 1 << 20
 

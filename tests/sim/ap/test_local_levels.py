@@ -7,7 +7,7 @@ import pytest
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import NoQuorum
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEY = b"key"
 LOCAL = {"r": "local_quorum", "w": "local_quorum"}

@@ -10,10 +10,10 @@ from kvbus.sim.process import Process
 from kvbus.sim.world import World
 from kvbus_modes.ap.merkle import Tree
 from kvbus_modes.ap.repair import merkle_trees
-from tests.sim.bench import Bench
-from tests.sim.copies import store, version
-from tests.sim.repairs import are_equal, fill, repair
-from tests.sim.worlds import settled_world
+from tests.sim.support.bench import Bench
+from tests.sim.support.copies import store, version
+from tests.sim.support.repairs import are_equal, fill, repair
+from tests.sim.support.worlds import settled_world
 
 GRACE_SECONDS = 4.0
 KEYS = [b"k%03d" % number for number in range(100)]

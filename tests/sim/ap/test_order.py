@@ -12,8 +12,8 @@ from kvbus.client.replies import GetReply
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.plugins import mode_plugin
-from tests.sim.bench import Bench
-from tests.sim.worlds import settled_world
+from tests.sim.support.bench import Bench
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"a", b"b"]
 NODES = 5

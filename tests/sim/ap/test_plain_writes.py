@@ -8,7 +8,7 @@ import pytest
 
 from kvbus.core.health.signals import Impairment
 from kvbus_modes.ap import frames
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 def values(world: Bench, node: int = 0, key: bytes = b"k", **options: int) -> list[bytes]:

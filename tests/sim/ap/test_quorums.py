@@ -7,8 +7,11 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.placement.ring import key_hash
 from kvbus.core.types import NodeIndex
-from tests.sim.bench import Bench, Reply
-from tests.sim.durability import durable_copies
+from tests.sim.support.bench import Bench, Reply
+from tests.sim.support.durability import durable_copies
+
+pytestmark = pytest.mark.tier("quick")
+
 
 OTHERS = {0: (1, 2), 1: (0, 2), 2: (0, 1)}
 

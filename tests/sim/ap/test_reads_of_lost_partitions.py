@@ -10,10 +10,10 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import Losses
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
-from tests.sim import watchers
-from tests.sim.node_requests import ask, order
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support import watchers
+from tests.sim.support.node_requests import ask, order
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"{%d}" % number for number in range(40)]
 

@@ -6,7 +6,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.process import Process
 from kvbus_modes.ap import frames as ap_frames
 from kvbus_modes.cp import frames as cp_frames
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize(("mode", "between"), [("ap", 0), ("ap", 1100), ("cp", 0), ("cp", 4200)])

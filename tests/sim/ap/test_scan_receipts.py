@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvbus.core.placement.ring import key_hash, partition_of
-from tests.sim.bench import Bench, Reply
+from tests.sim.support.bench import Bench, Reply
 
 KEYS = [b"key-%d" % number for number in range(200)]
 LOST = (2, 3)

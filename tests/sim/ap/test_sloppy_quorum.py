@@ -6,7 +6,10 @@ import pytest
 
 import kvbus.sim.world
 from kvbus_storage.lsm.engine import LsmEngine
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
+
+pytestmark = pytest.mark.tier("quick")
+
 
 KEY = b"cart"
 

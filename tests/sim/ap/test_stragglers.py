@@ -6,7 +6,7 @@ from kvbus.core.tick import Tick
 from kvbus.core.types import Epoch, NodeIndex
 from kvbus.wire.peer_frames import pack_head, unpack_head
 from kvbus_modes.ap.frames import WRITE, WRITE_ACK, ack_payload
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 class Batch:

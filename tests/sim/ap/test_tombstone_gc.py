@@ -12,11 +12,11 @@ from kvbus_modes.ap.repair import anti_entropy_frames, background, merkle_trees,
 from kvbus_modes.ap.repair.clock_pruning import ClockPruner
 from kvbus_modes.ap.repair.hinted_handoff import HintedHandoff
 from kvbus_modes.ap.repair.tombstone_gc import TombstoneCollector
-from tests.sim.node_requests import ask
-from tests.sim.rebalancing import flush
-from tests.sim.restarts import restart
-from tests.sim.tombstones import GRACE_SECONDS, stored
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask
+from tests.sim.support.rebalancing import flush
+from tests.sim.support.restarts import restart
+from tests.sim.support.tombstones import GRACE_SECONDS, stored
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"k%04d" % number for number in range(200)]
 

@@ -1,7 +1,11 @@
 """AP versions on complete nodes: siblings, tokens, deletes and expiry."""
 
+import pytest
+
 from kvbus_modes.ap import MODE
-from tests.sim.bench import Bench, Reply
+from tests.sim.support.bench import Bench, Reply
+
+pytestmark = pytest.mark.tier("quick")
 
 
 def clock(world: Bench, reply: Reply) -> dict[int, int]:

@@ -17,7 +17,7 @@ from kvbus_modes.ap.frames import (
 )
 from kvbus_modes.ap.versions.incoming import all_valid
 from kvbus_modes.ap.versions.record import assemble, encode_one, spans
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 ALL = (b"", b"\xff" * 40)
 ONE_SIBLING = b"\x01\x01\x00"

@@ -10,9 +10,9 @@ from kvbus.cli.status.findings import findings
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.backups import cluster, fill, perform
-from tests.sim.node_requests import ask, order
-from tests.sim.surveys import survey_of
+from tests.sim.support.backups import cluster, fill, perform
+from tests.sim.support.node_requests import ask, order
+from tests.sim.support.surveys import survey_of
 
 KEYS = 60
 

@@ -4,9 +4,9 @@ import pytest
 
 from kvbus.errors import NoQuorum
 from kvbus.sim.network import BadLine
-from tests.sim.backups import back_up
-from tests.sim.node_requests import order
-from tests.sim.rebalancing import cluster, wait_for
+from tests.sim.support.backups import back_up
+from tests.sim.support.node_requests import order
+from tests.sim.support.rebalancing import cluster, wait_for
 
 ROW = (b"late", b"paid", 0)
 

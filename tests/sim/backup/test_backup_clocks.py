@@ -8,8 +8,8 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.page import Page
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.backups import back_up, cluster, perform
-from tests.sim.node_requests import ask
+from tests.sim.support.backups import back_up, cluster, perform
+from tests.sim.support.node_requests import ask
 
 HOUR_MS = 3_600_000
 

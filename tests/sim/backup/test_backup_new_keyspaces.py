@@ -8,8 +8,8 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.steps import AdminRequest, Parallel, single
 from kvbus.errors import NoQuorum, RequestTimeout
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.backups import cluster, fill, perform
-from tests.sim.node_requests import ask
+from tests.sim.support.backups import cluster, fill, perform
+from tests.sim.support.node_requests import ask
 
 
 def back_up_after(world, first_survey, on_request=lambda request: None, **options):

@@ -1,7 +1,11 @@
 """A node exports in smaller slices while it serves clients."""
 
+import pytest
+
 from kvbus.node.backup.pins import PageReader
-from tests.sim.backups import back_up, cluster, fill
+from tests.sim.support.backups import back_up, cluster, fill
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def test_slices_shrink_under_client_load_and_the_backup_stays_complete(monkeypatch):

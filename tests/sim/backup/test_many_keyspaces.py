@@ -13,8 +13,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError
 from kvbus.node.backup.pins import Pin
 from kvbus.ports.export import Prepared
-from tests.sim.backups import back_up, fill
-from tests.sim.worlds import settled_world
+from tests.sim.support.backups import back_up, fill
+from tests.sim.support.worlds import settled_world
 
 NAMES = ["default", *(f"tenant{number}" for number in range(7))]
 NODES, KEYS = 3, 2

@@ -5,8 +5,8 @@ from copy import deepcopy
 import pytest
 
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.membership import missing, world_of, write
-from tests.sim.restarts import restart, restart_with_backup
+from tests.sim.support.membership import missing, world_of, write
+from tests.sim.support.restarts import restart, restart_with_backup
 
 
 def restart_with(world, name, disk):

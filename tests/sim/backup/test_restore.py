@@ -13,11 +13,11 @@ from kvbus.errors import ConfigError, NoQuorum, TooLarge, TooManySiblings, Unaut
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.siblings import merge
-from tests.sim.backups import back_up, fill
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.switches import VALUES, cluster, switch
-from tests.sim.watchers import read, start
-from tests.sim.worlds import settled_world
+from tests.sim.support.backups import back_up, fill
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.switches import VALUES, cluster, switch
+from tests.sim.support.watchers import read, start
+from tests.sim.support.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica
 
 MIB = 1 << 20

@@ -6,10 +6,10 @@ from kvbus.backup.survey import survey_members
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, Conflict, NoQuorum, Unauthorized
-from tests.sim.backups import perform
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.switches import VALUES, cluster, served
-from tests.sim.worlds import settled_world
+from tests.sim.support.backups import perform
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.switches import VALUES, cluster, served
+from tests.sim.support.worlds import settled_world
 
 GB = 10**9
 QUORUMS = {"r": "quorum", "w": "quorum"}

@@ -5,8 +5,8 @@ import pytest
 from kvbus import TxnConflict
 from kvbus.core.keyspace import Keyspace
 from kvbus_modes.cp.requests import calls
-from tests.sim.node_requests import ask
-from tests.sim.transaction_cluster import cluster
+from tests.sim.support.node_requests import ask
+from tests.sim.support.transaction_cluster import cluster
 
 BASE = 1 << 50
 

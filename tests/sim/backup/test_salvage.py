@@ -9,9 +9,9 @@ from kvbus.backup.survey import Survey
 from kvbus.cli.output import print_error
 from kvbus.errors import NoQuorum, Unsupported, error_from_map
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.backups import back_up, cluster, fill, pins, prepare
-from tests.sim.node_requests import ask
-from tests.sim.restarts import start_with
+from tests.sim.support.backups import back_up, cluster, fill, pins, prepare
+from tests.sim.support.node_requests import ask
+from tests.sim.support.restarts import start_with
 
 
 def salvage(world, **options):

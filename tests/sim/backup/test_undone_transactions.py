@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.switches import cluster, switch
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.switches import cluster, switch
 
 
 def shop(nodes=1):

@@ -18,7 +18,7 @@ from kvbus.testing.harness import virtual_time
 from kvbus.testing.harness.virtual_time import SimulationStalled
 
 KEYSPACES = {"shop": {"mode": "cp", "placement": "one"}}
-pytestmark = pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)
+pytestmark = [pytest.mark.tier("nightly"), pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)]
 
 
 @pytest.fixture

@@ -15,7 +15,9 @@ from kvbus.sim.world import World
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.overload import DEADLINE_MS
 from kvbus.torture.workloads.sessions import Measurements, SessionClient
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def slow_world(mode, seed=1):

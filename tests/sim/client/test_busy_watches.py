@@ -11,7 +11,7 @@ from kvbus.core import change_log
 from kvbus.core.keyspace import Keyspace
 from kvbus.node.watch import handler
 from kvbus.testing.harness.simulated import SimulatedCluster
-from tests.sim.watchers import Watcher
+from tests.sim.support.watchers import Watcher
 
 KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
 PAGE_KEYS, LOG_KEYS = 10, 50

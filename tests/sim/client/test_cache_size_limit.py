@@ -10,7 +10,10 @@ from kvbus.contrib import django
 from kvbus.contrib.expiring_values import ExpiringValues
 from kvbus.contrib.keyspace_check import KeyspaceCheck
 from kvbus.errors import TooLarge
-from tests.sim.redis_gateway import simulated_cluster
+from tests.sim.support.redis_gateway import simulated_cluster
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 LIMIT = 10_240
 

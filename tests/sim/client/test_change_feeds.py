@@ -17,9 +17,9 @@ from kvbus.client.machine.watches import Watches
 from kvbus.runtime.metrics import _keyspace_metrics
 from kvbus.wire import request_options
 from tests.feed_guide import ADD_KEYSPACE, PROGRAM
-from tests.sim.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
-from tests.sim.node_requests import ask, refusal
-from tests.sim.surveys import survey_of
+from tests.sim.support.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.surveys import survey_of
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 FED = {"mode": "cp", "placement": "tags", "history_ms": HISTORY_MS}

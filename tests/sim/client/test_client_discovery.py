@@ -1,7 +1,11 @@
 """A client learns about new members from every topology reply, including the replies that its caller requested."""
 
-from tests.sim.membership import end_moves
-from tests.sim.worlds import settled_world
+import pytest
+
+from tests.sim.support.membership import end_moves
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def test_client_reaches_a_member_that_only_the_callers_topology_request_named():

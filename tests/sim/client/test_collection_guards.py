@@ -7,7 +7,7 @@ import pytest
 from kvbus import BadRequest, InvalidValue, Unsupported, WrongType
 from kvbus.client.api import procedures
 from kvbus.client.collection.registry import _MAX_PREFIXES, Registry
-from tests.sim.feeds import HISTORY_MS
+from tests.sim.support.feeds import HISTORY_MS
 
 pytestmark = pytest.mark.kvbus(
     mode="sim",

@@ -19,7 +19,7 @@ from pydantic import BaseModel, Field, RootModel
 from kvbus import BadRequest, ConfigError, InvalidValue, Siblings
 from kvbus.client.values.json_codec import JsonCodec
 from tests.programs import output_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {
     f"{mode}-{placement}": {"mode": mode, "placement": placement}

@@ -6,8 +6,8 @@ from itertools import count
 import pytest
 
 from kvbus import Client, Conflict, Siblings, TxnConflict, TypedValue, Unsupported
-from tests.sim.feeds import HISTORY_MS
-from tests.sim.switches import cluster, switch
+from tests.sim.support.feeds import HISTORY_MS
+from tests.sim.support.switches import cluster, switch
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 CP = {"mode": "cp", "placement": "tags", "history_ms": HISTORY_MS}

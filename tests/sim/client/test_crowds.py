@@ -16,7 +16,7 @@ from kvbus.testing.history import History, Operation
 from kvbus.testing.linearizability import linearizability
 
 KEYSPACES = {"cp": {"mode": "cp", "typed": True, "placement": "tags"}, "ap": {"mode": "ap", "typed": True}}
-pytestmark = [pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)]
+pytestmark = [pytest.mark.tier("quick"), pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)]
 CROWD = 48
 PARALLEL_SHARE = 1 / 3
 """Calls that touch different registers must finish within this share of the time that they need one after another."""

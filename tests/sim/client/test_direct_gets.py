@@ -27,11 +27,11 @@ from kvbus.torture.swarm.session import Session
 from kvbus.torture.workloads.script import Runner
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_replies import Refusal
-from tests.sim.disk_faults import stall
-from tests.sim.flushed import KEYS, damage, flushed, value_of
-from tests.sim.node_requests import ask
-from tests.sim.rebuilds import replace_disk
-from tests.sim.switches import switch
+from tests.sim.support.disk_faults import stall
+from tests.sim.support.flushed import KEYS, damage, flushed, value_of
+from tests.sim.support.node_requests import ask
+from tests.sim.support.rebuilds import replace_disk
+from tests.sim.support.switches import switch
 
 both_modes = pytest.mark.parametrize("mode", ["ap", "cp"])
 DIRECT, PARAMS = ["direct_get"] * 2, default_params("default", 5000)

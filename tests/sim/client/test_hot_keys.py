@@ -7,7 +7,7 @@ import pytest
 from kvbus.errors import RequestTimeout, TooLarge
 from kvbus.sim.client import SimClient
 from kvbus.wire.cbor import decode_map
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 SETTINGS = {
     "cp": {"mode": "cp"},

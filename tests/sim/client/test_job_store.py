@@ -17,7 +17,7 @@ from kvbus.contrib.apscheduler import KvbusJobStore
 from kvbus.errors import ConfigError
 
 KEYSPACES = {"one": {"mode": "cp", "placement": "one"}, "tags": {"mode": "cp", "placement": "tags"}, "keys": "cp"}
-pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
+pytestmark = [pytest.mark.tier("nightly"), pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)]
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 TIMES = [

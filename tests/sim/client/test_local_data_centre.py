@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus.config.data_centres import Sites
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize("hang_seconds", [0, 0.3, 2.5])

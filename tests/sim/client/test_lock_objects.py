@@ -11,7 +11,7 @@ from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.api.lease import lock_settings
 from kvbus.client.sync.lock import Lock
 from kvbus.errors import WrongType
-from tests.sim.redis_gateway import simulated_cluster
+from tests.sim.support.redis_gateway import simulated_cluster
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,11 @@ import asyncio
 
 import pytest
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"locks": "cp"})]
+pytestmark = [
+    pytest.mark.tier("nightly"),
+    pytest.mark.asyncio,
+    pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"locks": "cp"}),
+]
 
 
 async def jobs_done(cluster, client, job_seconds, seconds):

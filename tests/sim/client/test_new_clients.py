@@ -8,7 +8,7 @@ from kvbus import AsyncClient
 from kvbus.client.machine import watches
 from kvbus.errors import UnknownKeyspace
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", keyspaces={"shop": "cp"})]
+pytestmark = [pytest.mark.tier("nightly"), pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", keyspaces={"shop": "cp"})]
 NEW_CLIENTS = 12
 """With so many, some client gets its first reply from the faulty node."""
 

@@ -11,7 +11,11 @@ from kvbus import ClientError, NoQuorum
 from kvbus.node.watch import handler
 
 KEYSPACES = {"shop": {"mode": "cp", "placement": "tags"}, "strict": {"mode": "ap", "availability": "quorum"}}
-pytestmark = [pytest.mark.asyncio, pytest.mark.kvbus(mode="sim", nodes=5, keyspaces=KEYSPACES)]
+pytestmark = [
+    pytest.mark.tier("nightly"),
+    pytest.mark.asyncio,
+    pytest.mark.kvbus(mode="sim", nodes=5, keyspaces=KEYSPACES),
+]
 KEYS = [f"tenant{number}" for number in range(30)]
 SETTLE_SECONDS = 8
 HEALTHY_AGE_MS = 2000

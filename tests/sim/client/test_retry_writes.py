@@ -13,8 +13,8 @@ from kvbus.errors import BadRequest, ConfigError, Conflict, NoQuorum, Overloaded
 from kvbus.sim.client import SimClient
 from kvbus.wire import request_options
 from kvbus.wire.cbor import decode_map
-from tests.sim.node_requests import ask, refusal
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {"keys": {}, "tags": {"placement": "tags"}, "typed": {"typed": True}}
 

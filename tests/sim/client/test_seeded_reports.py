@@ -10,6 +10,9 @@ import pytest
 
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 pytest_plugins = ["pytester"]
 
 

@@ -24,7 +24,7 @@ from kvbus.testing.harness import virtual_time
 from kvbus.testing.harness.virtual_time import SimulationStalled
 
 KEYSPACES = {"bank": {"mode": "cp", "placement": "one"}, "likes": {"typed": True}}
-pytestmark = pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)
+pytestmark = [pytest.mark.tier("nightly"), pytest.mark.kvbus(mode="sim", keyspaces=KEYSPACES)]
 
 
 def real_seconds():

@@ -7,6 +7,8 @@ import pytest
 from tests.programs import run_program
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 @pytest.mark.parametrize("retry_writes", [True, False])
 def test_the_service_needs_only_retry_writes_to_survive_random_faults(tmp_path, retry_writes):

@@ -19,7 +19,10 @@ from kvbus import AsyncClient, Client, Conflict, LockTimeout, NoQuorum, RequestT
 from kvbus.contrib import opentelemetry
 from kvbus.contrib.opentelemetry import instrument, uninstrument
 
-pytestmark = pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "one"}})
+pytestmark = [
+    pytest.mark.tier("nightly"),
+    pytest.mark.kvbus(mode="sim", keyspaces={"shop": {"mode": "cp", "placement": "one"}}),
+]
 
 
 class Traces:

@@ -11,7 +11,10 @@ from kvbus.client.replies import Fields
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.testing.harness.simulated import SimulatedCluster
-from tests.sim.watchers import Watcher
+from tests.sim.support.watchers import Watcher
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
 

@@ -4,9 +4,9 @@ import pytest
 
 from kvbus.core.topology import changes
 from kvbus.sim.world import World
-from tests.sim.node_requests import ask, refusal
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.rebalancing import VALUES, assert_replicas_have, cluster, finish, leave, roles, wait_for
+from tests.sim.support.worlds import settled_world
 
 
 def test_an_immediate_cancel_moves_nothing():

@@ -8,9 +8,9 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace, space_of
 from kvbus.sim.world import World
-from tests.sim.membership import KEYS, world_of
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.restarts import restart
+from tests.sim.support.membership import KEYS, world_of
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.restarts import restart
 
 
 def added(**settings):

@@ -14,7 +14,10 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus_modes.ap.repair.anti_entropy_frames import ROOTS, URGENT
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 EAST, WEST = ("n1", "n2"), ("n3", "n4")
 

@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus.cluster.paxos import ACCEPT, PREPARE, Paxos
-from tests.sim.membership import changed_before
-from tests.sim.node_requests import ask, order, refusal
+from tests.sim.support.membership import changed_before
+from tests.sim.support.node_requests import ask, order, refusal
 
 
 def isolated_at(monkeypatch, kind, *, is_delivered=False):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.support.operated_cluster import OperatedCluster
 
 
 @pytest.mark.parametrize("uses_join", [False, True])

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from tests.sim.rebalancing import wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.worlds import settled_world
 
 
 def add_keyspace(world, via="n1", name="orders"):

@@ -8,10 +8,10 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap import frames
-from tests.sim.membership import KEYS, changed_before, end_moves, missing, write
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.restarts import restart_with_backup
-from tests.sim.worlds import settled_world
+from tests.sim.support.membership import KEYS, changed_before, end_moves, missing, write
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.restarts import restart_with_backup
+from tests.sim.support.worlds import settled_world
 
 
 def only_n2_and_n3_have_the_writes(mode: str, nodes: int = 3) -> tuple[World, MemoryDisk]:

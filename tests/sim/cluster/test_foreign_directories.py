@@ -5,10 +5,10 @@ from copy import deepcopy
 import pytest
 
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.membership import end_moves
-from tests.sim.node_requests import ask, order
-from tests.sim.restarts import restart
-from tests.sim.worlds import founding_disk, settled_world
+from tests.sim.support.membership import end_moves
+from tests.sim.support.node_requests import ask, order
+from tests.sim.support.restarts import restart
+from tests.sim.support.worlds import founding_disk, settled_world
 
 
 def cluster(nodes, seed, is_changed=False):

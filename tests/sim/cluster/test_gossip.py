@@ -14,7 +14,9 @@ from kvbus.core.types import NodeIndex
 from kvbus.sim.network import BadLine
 from kvbus.sim.timeline import Timeline
 from kvbus.sim.world import World
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def views(world: World, member: str) -> dict[str, tuple[str, list[str]]]:

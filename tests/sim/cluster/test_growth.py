@@ -7,7 +7,7 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.features import FEATURES
 from kvbus.sim.world import World, address_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 def has_member(world: World, name: str) -> bool:

@@ -8,10 +8,10 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.network import BadLine
 from tests.machine_steps import get, put
-from tests.sim.backups import back_up, fill
-from tests.sim.node_requests import ask, concurrently
-from tests.sim.watchers import read, start
-from tests.sim.worlds import settled_world
+from tests.sim.support.backups import back_up, fill
+from tests.sim.support.node_requests import ask, concurrently
+from tests.sim.support.watchers import read, start
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"k%d" % number for number in range(12)]
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])

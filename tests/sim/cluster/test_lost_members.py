@@ -10,10 +10,12 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.features import FEATURES
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from tests.sim.membership import KEYS, SPACES, changed_before, end_moves, missing, world_of, write
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.raft_logs import limit_logs
-from tests.sim.worlds import settled_world
+from tests.sim.support.membership import KEYS, SPACES, changed_before, end_moves, missing, world_of, write
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def assert_each_can_be_spared(world: World, value: bytes) -> None:

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from kvbus.sim.chosen_documents import ChosenDocuments
-from tests.sim.membership import SPACES, end_moves, missing, write
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.restarts import restart_with_backup
-from tests.sim.worlds import settled_world
+from tests.sim.support.membership import SPACES, end_moves, missing, write
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.restarts import restart_with_backup
+from tests.sim.support.worlds import settled_world
 
 
 def two_nodes(founders):

@@ -17,8 +17,8 @@ from kvbus.sim.network import BadLine
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.workloads.script import ScriptOperation
 from kvbus.wire.peer_fragments import encode_congestion
-from tests.sim.surveys import led_by, survey_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.surveys import led_by, survey_of
+from tests.sim.support.worlds import settled_world
 
 CLIENTS = -2
 """The network endpoint whose links the clients share."""

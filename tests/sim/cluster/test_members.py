@@ -10,9 +10,9 @@ from kvbus.sim.world import World
 from kvbus_modes.cp.mode import CpMode
 from kvbus_modes.cp.raft import snapshots
 from kvbus_modes.cp.rebalancing.target import IncomingReplica
-from tests.sim.membership import KEYS, SPACES, end_moves, missing, world_of, write
-from tests.sim.node_requests import ask, refusal
-from tests.sim.raft_logs import limit_logs
+from tests.sim.support.membership import KEYS, SPACES, end_moves, missing, world_of, write
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.raft_logs import limit_logs
 
 
 def held(world: World, name: str) -> list[str]:

@@ -13,8 +13,8 @@ from kvbus.sim.network import BadLine
 from kvbus.sim.world import World
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus.torture.workloads.script import ScriptOperation
-from tests.sim.surveys import led_by
-from tests.sim.worlds import settled_world
+from tests.sim.support.surveys import led_by
+from tests.sim.support.worlds import settled_world
 
 
 def cluster(mode, **options):

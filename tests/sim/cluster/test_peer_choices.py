@@ -15,9 +15,9 @@ from kvbus.store.disk_reserve import DiskReserve
 from kvbus.torture.checks.raft_invariants import raft_groups_of
 from kvbus_modes.ap import frames as ap
 from kvbus_modes.cp import frames as cp
-from tests.sim.disk_faults import ask
-from tests.sim.rebalancing import finish, leave, replicas_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.disk_faults import ask
+from tests.sim.support.rebalancing import finish, leave, replicas_of
+from tests.sim.support.worlds import settled_world
 
 KEY = b"key"
 

@@ -9,12 +9,12 @@ from kvbus_modes.ap.frames import READ, SCAN
 from kvbus_modes.ap.mode import PROBE_INTERVAL_SECONDS
 from kvbus_modes.ap.repair.anti_entropy_frames import CHANGED
 from kvbus_modes.ap.repair.rebalancing import Rebalancer
-from tests.sim.disk_faults import ask
-from tests.sim.membership import KEYS
-from tests.sim.node_requests import order
-from tests.sim.rebalancing import VALUES, assert_readable, cluster, finish, replicas_of, roles, wait_for, write
-from tests.sim.rebuilds import is_ready, wait_until_ready
-from tests.sim.worlds import settled_world
+from tests.sim.support.disk_faults import ask
+from tests.sim.support.membership import KEYS
+from tests.sim.support.node_requests import order
+from tests.sim.support.rebalancing import VALUES, assert_readable, cluster, finish, replicas_of, roles, wait_for, write
+from tests.sim.support.rebuilds import is_ready, wait_until_ready
+from tests.sim.support.worlds import settled_world
 
 NEW_VALUES = dict.fromkeys(KEYS, b"new")
 

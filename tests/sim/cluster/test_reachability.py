@@ -4,8 +4,10 @@ import pytest
 
 from kvbus.sim.network import BadLine
 from tests.machine_steps import put
-from tests.sim.rebuilds import cluster, is_ready, wait_until_ready
-from tests.sim.restarts import restart
+from tests.sim.support.rebuilds import cluster, is_ready, wait_until_ready
+from tests.sim.support.restarts import restart
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def misdirect(patch, world, peers, name):

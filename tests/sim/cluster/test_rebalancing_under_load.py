@@ -12,7 +12,7 @@ from kvbus_modes.ap.repair import merkle_trees
 from kvbus_modes.ap.replica import tree_changes
 from kvbus_modes.cp.raft import snapshots
 from kvbus_modes.cp.rebalancing.target import TransferTarget
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.fixture(autouse=True)

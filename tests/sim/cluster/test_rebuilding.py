@@ -7,10 +7,10 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.network import BadLine
 from kvbus_modes.ap.repair.anti_entropy import AntiEntropy
 from kvbus_modes.ap.repair.rebalancing import Rebalancer
-from tests.sim.membership import end_moves
-from tests.sim.node_requests import ask
-from tests.sim.rebuilds import KEYS, cluster, is_ready, replace_disk, wait_until_ready, write
-from tests.sim.restarts import restart_with_backup
+from tests.sim.support.membership import end_moves
+from tests.sim.support.node_requests import ask
+from tests.sim.support.rebuilds import KEYS, cluster, is_ready, replace_disk, wait_until_ready, write
+from tests.sim.support.restarts import restart_with_backup
 
 MODE_PAIRS = [("cp", "ap"), ("ap", "cp"), ("ap", "ap"), ("cp", "cp")]
 

@@ -7,8 +7,8 @@ from kvbus.core.health.signals import PROBATION_SECONDS, Impairment
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.network import BadLine
 from tests.machine_steps import put
-from tests.sim.surveys import led_by, survey_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.surveys import led_by, survey_of
+from tests.sim.support.worlds import settled_world
 
 WAYS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")]
 

@@ -6,9 +6,9 @@ import pytest
 
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.flushed import flushed
-from tests.sim.rebalancing import assert_readable, leave, wait_for, write
-from tests.sim.worlds import settled_world
+from tests.sim.support.flushed import flushed
+from tests.sim.support.rebalancing import assert_readable, leave, wait_for, write
+from tests.sim.support.worlds import settled_world
 
 
 def test_isolated_node_serves_requests_only_if_a_peer_once_accepted_its_directory() -> None:

@@ -1,7 +1,7 @@
 """A node releases its state for a peer or a Raft group when that peer or group disappears."""
 
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebalancing import (
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebalancing import (
     VALUES,
     assert_replicas_have,
     cluster,

@@ -5,8 +5,8 @@ from copy import deepcopy
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from tests.sim.rebuilds import replace_disk, wait_until_ready, write
-from tests.sim.worlds import settled_world
+from tests.sim.support.rebuilds import replace_disk, wait_until_ready, write
+from tests.sim.support.worlds import settled_world
 
 
 def rebuilt_during_an_outage(mode):

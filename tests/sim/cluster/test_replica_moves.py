@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from kvbus.sim.world import World
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYS = 1200
 

@@ -11,8 +11,10 @@ from kvbus.core.topology.replication_factor import raise_replicas
 from kvbus.errors import BadRequest
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from tests.sim.node_requests import ask, refusal
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 class Load:

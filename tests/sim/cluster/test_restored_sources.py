@@ -9,9 +9,9 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.errors import ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.backups import perform
-from tests.sim.operated_cluster import OperatedCluster
-from tests.sim.rebalancing import (
+from tests.sim.support.backups import perform
+from tests.sim.support.operated_cluster import OperatedCluster
+from tests.sim.support.rebalancing import (
     VALUES,
     assert_readable,
     assert_replicas_have,
@@ -23,7 +23,7 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
-from tests.sim.restarts import restart_with_backup
+from tests.sim.support.restarts import restart_with_backup
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

@@ -2,7 +2,10 @@
 
 import pytest
 
-from tests.sim.routine_procedures import failure_of
+from tests.sim.support.routine_procedures import failure_of
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 # These seeds replace disks in quick succession or beside a dead member, or let a witness lead a sole owner.
 RARE_SEEDS = [47, 73, 131, 145, 152, 165, 208, 256, 262]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.fixture

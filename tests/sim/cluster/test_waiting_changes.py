@@ -1,6 +1,10 @@
 """The number of membership changes that wait for a majority is bounded."""
 
-from tests.sim.bench import Bench
+import pytest
+
+from tests.sim.support.bench import Bench
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def test_a_node_without_a_majority_queues_a_bounded_number_of_changes():

@@ -8,7 +8,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus_modes.cp.raft import log_budget
 from kvbus_storage import raft_archive, raft_log
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, flush, replicas_of, wait_for, write
+from tests.sim.support.rebalancing import VALUES, assert_replicas_have, cluster, flush, replicas_of, wait_for, write
 
 BUDGET_BYTES = 50_000
 

@@ -9,7 +9,7 @@ from kvbus.sim.world import World
 from kvbus_modes.cp.raft import expiry, receipts
 from kvbus_modes.cp.raft.expiry import ExpiryCollector
 from kvbus_storage.table.table import Table
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 def cluster() -> World:

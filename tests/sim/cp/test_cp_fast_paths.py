@@ -8,8 +8,8 @@ import pytest
 
 from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.cp import frames
-from tests.sim.bench import Bench
-from tests.sim.single_group import group_at, one_group
+from tests.sim.support.bench import Bench
+from tests.sim.support.single_group import group_at, one_group
 
 
 def kinds_sent(world: Bench) -> set[int]:

@@ -9,8 +9,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import NoQuorum, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from tests.sim.raft_logs import limit_logs
-from tests.sim.worlds import settled_world
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.worlds import settled_world
 
 SPACES = {"default": Keyspace(name="default", mode="cp"), "other": Keyspace(name="other", mode="cp")}
 

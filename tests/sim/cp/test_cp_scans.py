@@ -8,8 +8,8 @@ import pytest
 from kvbus.plugins import mode_plugin
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.requests import dispatch, engine_reads
-from tests.sim.bench import Bench
-from tests.sim.single_group import one_group
+from tests.sim.support.bench import Bench
+from tests.sim.support.single_group import one_group
 
 KEYS = sorted(b"in/%d" % number for number in range(200))
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.torture.swarm.feed import FEED_KEYSPACE, Feed
 from tests.mutants import feeds, planting
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 RATE, SECONDS = 15, 24
 

@@ -1,10 +1,14 @@
 """Each kind of forwarded write counts as client load on the leader, so that background work yields to it."""
 
+import pytest
+
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.pacing import Pacer
 from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.cp import frames
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def test_every_forwarded_write_counts_as_client_load(monkeypatch):

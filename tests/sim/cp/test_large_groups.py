@@ -17,11 +17,14 @@ from kvbus_storage.lsm import time_search
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.memory_engine import MemoryEngine
 from kvbus_storage.memtable import Memtable
-from tests.sim.node_requests import ask
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebalancing import finish, leave, replicas_of, roles, wait_for
-from tests.sim.restarts import restart
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebalancing import finish, leave, replicas_of, roles, wait_for
+from tests.sim.support.restarts import restart
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYS = [b"%05d" % number for number in range(4000)]
 MOST_PER_STEP = 1500

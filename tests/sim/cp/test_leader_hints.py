@@ -13,8 +13,11 @@ from kvbus.errors import ClientError, RequestTimeout
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
 from kvbus.wire.cbor import decode_map
-from tests.sim.rebalancing import finish
-from tests.sim.switches import switch
+from tests.sim.support.rebalancing import finish
+from tests.sim.support.switches import switch
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYSPACES = {
     "default": Keyspace(name="default", mode="cp", n=3, r=2, w=2),

@@ -3,9 +3,9 @@
 from typing import Any
 
 from kvbus.core.keyspace import Keyspace
-from tests.sim.operated_cluster import OperatedCluster
-from tests.sim.surveys import led_by
-from tests.sim.worlds import settled_world
+from tests.sim.support.operated_cluster import OperatedCluster
+from tests.sim.support.surveys import led_by
+from tests.sim.support.worlds import settled_world
 
 
 def test_leader_that_stops_under_writes_transfers_leadership_and_all_writes_succeed() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.raft_world import RaftWorld
+from tests.sim.support.raft_world import RaftWorld
 
 
 def test_the_first_member_leads_a_new_group_and_entries_reach_all() -> None:

@@ -8,7 +8,7 @@ import pytest
 from kvbus.ports.raft_log import HardState
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import run_plan
-from tests.sim.raft_world import GROUP, RaftWorld
+from tests.sim.support.raft_world import GROUP, RaftWorld
 
 
 def has_more_leaders_than(world: RaftWorld, known: int) -> Callable[[], bool]:

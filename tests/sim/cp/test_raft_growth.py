@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for, write
+from tests.sim.support.rebalancing import VALUES, assert_replicas_have, cluster, finish, wait_for, write
 
 
 @pytest.mark.parametrize(("nodes", "waits"), [(3, True), (4, False)])

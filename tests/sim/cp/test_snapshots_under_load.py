@@ -6,8 +6,11 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.network import BadLine
 from kvbus_modes.cp.raft import snapshots
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebalancing import VALUES, assert_replicas_have, cluster, leave, replicas_of, roles, wait_for
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 BUDGET_BYTES = 50_000
 SLOW = 0.1

@@ -12,8 +12,11 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
 from kvbus.sim.network import BadLine
-from tests.sim.rebalancing import wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 GROUPS = 16
 KEYSPACES = {"default": Keyspace(name="default", mode="cp"), "carts": Keyspace(name="carts")}

@@ -7,10 +7,10 @@ import pytest
 from kvbus.errors import ClientError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.switch.procedure import SiblingsFound
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.rebalancing import finish, wait_for
-from tests.sim.restarts import start_with
-from tests.sim.switches import Command, cluster, served, switch
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.rebalancing import finish, wait_for
+from tests.sim.support.restarts import start_with
+from tests.sim.support.switches import Command, cluster, served, switch
 
 pytestmark = pytest.mark.usefixtures("as_learners")
 

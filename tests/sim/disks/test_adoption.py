@@ -7,9 +7,9 @@ import pytest
 
 from kvbus.errors import ConfigError, ShuttingDown
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.rebalancing import wait_for
-from tests.sim.rollback_matrix import KEYS, Ledger, await_ready, cluster, restart
-from tests.sim.surveys import survey_of
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.rollback_matrix import KEYS, Ledger, await_ready, cluster, restart
+from tests.sim.support.surveys import survey_of
 
 
 def events(world, event):

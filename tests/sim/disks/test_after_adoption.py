@@ -16,10 +16,10 @@ from kvbus.sim.client import SimClient
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.torture.swarm.config_files import list_members
-from tests.sim.backups import perform
-from tests.sim.rebalancing import wait_for
-from tests.sim.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster
-from tests.sim.surveys import survey_of
+from tests.sim.support.backups import perform
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.rollback_matrix import KEYSPACES, Ledger, await_ready, cluster
+from tests.sim.support.surveys import survey_of
 
 
 @pytest.fixture

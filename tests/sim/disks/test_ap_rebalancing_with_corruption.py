@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus_modes.ap.mode import ApMode
-from tests.sim.rebalancing import (
+from tests.sim.support.rebalancing import (
     VALUES,
     assert_readable,
     assert_replicas_have,
@@ -15,6 +15,9 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 ONLY_COPIES = {b"only-" + key: value[::-1] for key, value in VALUES.items()}
 

@@ -6,8 +6,11 @@ import pytest
 
 from kvbus.errors import ClientError
 from kvbus.sim.world import World
-from tests.sim.flushed import damage
-from tests.sim.worlds import settled_world
+from tests.sim.support.flushed import damage
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 _KEYS = [b"a", b"b"]
 

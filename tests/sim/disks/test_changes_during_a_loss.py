@@ -1,6 +1,6 @@
 """No change of the topology keeps the volumes of lost data from returning."""
 
-from tests.sim.lost_data_commands import ONLY_AP, OWNERS, Cluster
+from tests.sim.support.lost_data_commands import ONLY_AP, OWNERS, Cluster
 
 
 def lose_volumes(cluster):

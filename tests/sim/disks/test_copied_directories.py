@@ -6,8 +6,8 @@ import pytest
 
 from kvbus import Conflict
 from kvbus.identity.node_file import IdentityFile
-from tests.sim.feeds import Consumer, cluster_with_history
-from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.support.feeds import Consumer, cluster_with_history
+from tests.sim.support.operated_cluster import OperatedCluster
 
 
 def started(count):

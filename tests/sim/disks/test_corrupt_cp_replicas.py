@@ -8,8 +8,8 @@ from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk, PowerCut
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage.lsm.engine import LsmEngine
-from tests.sim.raft_logs import limit_logs
-from tests.sim.worlds import settled_world
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.worlds import settled_world
 
 KEYSPACE = Keyspace(name="default", mode="cp")
 KEYS = [b"key-%03d" % number for number in range(600)]

@@ -8,7 +8,7 @@ from kvbus.client.replies import GetReply
 from kvbus.errors import Corrupt, RequestTimeout
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from tests.sim.flushed import KEYS, damage, flushed
+from tests.sim.support.flushed import KEYS, damage, flushed
 
 
 @pytest.mark.parametrize("share", [0.2, 0.9, 0.999])

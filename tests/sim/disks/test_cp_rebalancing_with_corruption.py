@@ -5,8 +5,8 @@ import pytest
 from kvbus.sim.disk import MemoryDisk
 from kvbus_modes.cp.raft.corrupt_replicas import CorruptReplicas
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebalancing import (
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebalancing import (
     VALUES,
     assert_replicas_have,
     cluster,
@@ -18,6 +18,9 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 NEWER = {key: value[::-1] for key, value in VALUES.items()}
 

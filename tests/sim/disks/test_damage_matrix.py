@@ -2,8 +2,10 @@
 
 import pytest
 
-from tests.sim import rollback_matrix
-from tests.sim.damage_matrix import DIRECTORIES, Image, failures
+from tests.sim.support import rollback_matrix
+from tests.sim.support.damage_matrix import DIRECTORIES, Image, failures
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 @pytest.mark.parametrize("directory", DIRECTORIES, ids=str)

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from tests.sim.damage_matrix import DIRECTORIES, HISTORIES, Directory, Image, failures
+from tests.sim.support.damage_matrix import DIRECTORIES, HISTORIES, Directory, Image, failures
 
 
 @pytest.mark.parametrize("history", HISTORIES)

@@ -17,10 +17,13 @@ from kvbus.errors import ClientError, ReadOnly
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus_modes.ap.frames import NO_DIGEST, write_payload
-from tests.sim import full_disk_matrix
-from tests.sim.restarts import restart
-from tests.sim.surveys import survey_of
-from tests.sim.worlds import founding_disk
+from tests.sim.support import full_disk_matrix
+from tests.sim.support.restarts import restart
+from tests.sim.support.surveys import survey_of
+from tests.sim.support.worlds import founding_disk
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 DISK_BYTES = 1_300_000
 VALUE = Random(1).randbytes(10_000)

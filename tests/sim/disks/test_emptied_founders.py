@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus.ports.disk import NEW_CLUSTER_NAME
-from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.support.operated_cluster import OperatedCluster
 
 FOUNDERS, KEYS = ("n1", "n2", "n3"), 12
 

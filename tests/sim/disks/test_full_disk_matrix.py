@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.sim.full_disk_matrix import CASES, REBUILD_CASES, run_forked
+from tests.sim.support.full_disk_matrix import CASES, REBUILD_CASES, run_forked
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 # The child does not use the connection that the other thread of an xdist worker serves.

@@ -21,7 +21,7 @@ from kvbus_modes.cp.raft.receipts import ReceiptKeys
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.payload import decode_batch, decode_entries, decode_keys, decode_state
 from kvbus_storage.log.reader import read_records
-from tests.sim.raft_logs import limit_logs
+from tests.sim.support.raft_logs import limit_logs
 
 KEYSPACES = {name: Keyspace(name=name, mode=name) for name in ("ap", "cp")}
 AP_SPACE = KEYSPACES["ap"].engine_head(0)[:4]

@@ -8,9 +8,9 @@ from kvbus.errors import NoQuorum
 from kvbus.identity.rollback_detector import MAX_STARTS
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
-from tests.sim import lost_data_commands
-from tests.sim.log_tails import lose_tail
-from tests.sim.lost_data_table import (
+from tests.sim.support import lost_data_commands
+from tests.sim.support.log_tails import lose_tail
+from tests.sim.support.lost_data_table import (
     ABSENT,
     ACCEPT,
     BEHIND,
@@ -26,9 +26,9 @@ from tests.sim.lost_data_table import (
     case_id,
     run_case,
 )
-from tests.sim.operated_cluster import OperatedCluster
-from tests.sim.rollback_matrix import await_ready
-from tests.sim.worlds import founding_disk, settled_world
+from tests.sim.support.operated_cluster import OperatedCluster
+from tests.sim.support.rollback_matrix import await_ready
+from tests.sim.support.worlds import founding_disk, settled_world
 
 SAMPLE = [
     (OWNERS, (EMPTY, EMPTY, EMPTY), RETURN),

@@ -8,8 +8,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import Outcome
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.rollback_matrix import await_ready
-from tests.sim.worlds import settled_world
+from tests.sim.support.rollback_matrix import await_ready
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYS = [b"key/%d" % number for number in range(40)]
 

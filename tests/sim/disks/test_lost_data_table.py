@@ -2,8 +2,10 @@
 
 import pytest
 
-from tests.sim import lost_data_commands
-from tests.sim.lost_data_table import CASES, case_id, run_case
+from tests.sim.support import lost_data_commands
+from tests.sim.support.lost_data_table import CASES, case_id, run_case
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 @pytest.mark.parametrize("case", CASES, ids=case_id)

@@ -4,8 +4,8 @@ import pytest
 
 from kvbus_modes.cp.rebalancing.rebalancer import CpRebalancer
 from kvbus_modes.cp.rebalancing.target import TransferTarget
-from tests.sim.log_tails import lose_tail
-from tests.sim.rebalancing import (
+from tests.sim.support.log_tails import lose_tail
+from tests.sim.support.rebalancing import (
     VALUES,
     assert_readable,
     assert_replicas_have,
@@ -17,7 +17,7 @@ from tests.sim.rebalancing import (
     wait_for,
     write,
 )
-from tests.sim.restarts import restart
+from tests.sim.support.restarts import restart
 
 NEWER = {key: value[::-1] for key, value in list(VALUES.items())[:50]}
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.sim import full_disk_matrix
-from tests.sim.rebalancing import VALUES, assert_readable, assert_replicas_have, cluster, corrupt, write
-from tests.sim.rebuilds import is_ready, replace_disk, wait_until_ready
+from tests.sim.support import full_disk_matrix
+from tests.sim.support.rebalancing import VALUES, assert_readable, assert_replicas_have, cluster, corrupt, write
+from tests.sim.support.rebuilds import is_ready, replace_disk, wait_until_ready
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

@@ -5,7 +5,7 @@ from contextlib import suppress
 from kvbus.errors import ClientError
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.ap.merkle import Tree
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"key-%d" % number for number in range(50)]
 

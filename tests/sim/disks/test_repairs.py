@@ -7,8 +7,8 @@ import pytest
 from kvbus.errors import ClientError, Corrupt
 from kvbus.sim.world import World
 from kvbus_modes.ap.versions.context import Context
-from tests.sim.flushed import KEYS, damage, flushed
-from tests.sim.worlds import settled_world
+from tests.sim.support.flushed import KEYS, damage, flushed
+from tests.sim.support.worlds import settled_world
 
 KEY, OTHER = KEYS[0], KEYS[1]
 

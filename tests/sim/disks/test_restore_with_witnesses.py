@@ -6,8 +6,8 @@ from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import NoQuorum
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.rollback_matrix import await_ready
-from tests.sim.worlds import settled_world
+from tests.sim.support.rollback_matrix import await_ready
+from tests.sim.support.worlds import settled_world
 
 SMALL = "east=1,west=1,north=witness"
 TRIMMED_WRITES = 300

@@ -10,9 +10,21 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.rollbacks import newest_segment
 from kvbus_modes.ap.versions.context import Context
 from kvbus_storage import TOOLS
-from tests.sim.backups import back_up
-from tests.sim.damage_matrix import damage_file
-from tests.sim.rollback_matrix import KEYS, REPORT_SECONDS, Case, Ledger, await_ready, cluster, restart, run, stop
+from tests.sim.support.backups import back_up
+from tests.sim.support.damage_matrix import damage_file
+from tests.sim.support.rollback_matrix import (
+    KEYS,
+    REPORT_SECONDS,
+    Case,
+    Ledger,
+    await_ready,
+    cluster,
+    restart,
+    run,
+    stop,
+)
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def events(world, name, event):

@@ -9,8 +9,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.mode import Limits
 from kvbus_modes.ap.mode import ApMode
-from tests.sim.disk_faults import CONNECT_SECONDS, ask, recover, stall
-from tests.sim.worlds import settled_world
+from tests.sim.support.disk_faults import CONNECT_SECONDS, ask, recover, stall
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 

@@ -5,9 +5,9 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.clocks import WrongClocks
-from tests.sim.node_requests import order
-from tests.sim.rollback_matrix import KEYS, await_ready, restart
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import order
+from tests.sim.support.rollback_matrix import KEYS, await_ready, restart
+from tests.sim.support.worlds import settled_world
 
 COLLECTION_SECONDS = 25
 

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 LARGE = bytes(8000)
 

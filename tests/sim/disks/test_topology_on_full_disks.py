@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus.sim.world import World
-from tests.sim.membership import changed_before, end_moves, missing, world_of, write
-from tests.sim.node_requests import ask, order, refusal
+from tests.sim.support.membership import changed_before, end_moves, missing, world_of, write
+from tests.sim.support.node_requests import ask, order, refusal
 
 
 def leave_no_room(world: World, name: str) -> None:

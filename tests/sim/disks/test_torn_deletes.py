@@ -2,9 +2,9 @@
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.testing.convergence import digests_converged
-from tests.sim.raft_logs import limit_logs
-from tests.sim.restarts import restart
-from tests.sim.worlds import settled_world
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.restarts import restart
+from tests.sim.support.worlds import settled_world
 
 KEYSPACE = Keyspace(name="default", mode="cp")
 TORN_KEY = KEYSPACE.engine_head(0) + b"torn"

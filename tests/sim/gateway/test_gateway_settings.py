@@ -9,8 +9,8 @@ from kvbus.errors import RequestTimeout
 from kvbus.gateway.http import keys
 from kvbus.gateway.http.operation import Call
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, QUEUED, Fails, raising
+from tests.sim.support.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, QUEUED, Fails, raising
 
 AP, TYPED_AP = {"mode": "ap", "conflicts": "newest"}, {"mode": "ap", "typed": True}
 CP, ONE = {"mode": "cp"}, {"mode": "cp", "placement": "one"}

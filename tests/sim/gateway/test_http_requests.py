@@ -13,7 +13,7 @@ from kvbus.gateway.http.openapi import describe
 from kvbus.gateway.http.watches import Watches
 from kvbus.gateway.metrics import Metrics
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster
+from tests.sim.support.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster
 
 KEY = "/v1/kv/one/k"
 

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.sim.redis_gateway import SimulatedGateway, packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_gateway import SimulatedGateway, packed, simulated_cluster, simulated_gateway
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 class Race:

@@ -5,7 +5,7 @@ from mmap import mmap
 import pytest
 
 from kvbus.gateway.redis import scans
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
 
 BALLAST_MIB = 64
 

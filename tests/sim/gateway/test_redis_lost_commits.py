@@ -3,8 +3,8 @@
 import pytest
 
 from kvbus.errors import RequestTimeout
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, Fails
+from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, Fails
 
 
 class DelayedCommit:

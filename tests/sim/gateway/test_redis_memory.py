@@ -6,7 +6,10 @@ import pytest
 
 from kvbus.gateway.redis.connection import MAX_UNREAD_BYTES
 from kvbus.gateway.redis.requests import store
-from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_gateway import packed, simulated_cluster, simulated_gateway
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYS = [f"k{number}" for number in range(200)]
 VALUE = b"v" * 100

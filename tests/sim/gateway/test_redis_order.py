@@ -6,8 +6,8 @@ import pytest
 
 from kvbus.errors import RequestTimeout, Unauthorized
 from kvbus.gateway.redis.requests import store
-from tests.sim.redis_gateway import SimulatedGateway, packed, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, QUEUED, Fails
+from tests.sim.support.redis_gateway import SimulatedGateway, packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, QUEUED, Fails
 
 
 @pytest.fixture

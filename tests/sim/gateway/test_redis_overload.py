@@ -6,8 +6,11 @@ import pytest
 
 from kvbus.errors import RequestTimeout
 from kvbus.gateway.redis.requests import store
-from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, Fails
+from tests.sim.support.redis_gateway import packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, Fails
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 VALUE = b"v" * 10_000
 CONNECTIONS, VALUES = 7, 100

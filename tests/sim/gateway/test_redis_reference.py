@@ -13,9 +13,9 @@ from kvbus.gateway.redis.commands.table import COMMANDS, unsupported
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
 from tests.live.polling import wait_for
 from tests.live.redis_gateway import need, running
-from tests.sim.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.tier("nightly"), pytest.mark.timeout(900)]
 
 KEYS = [b"a", b"b", b"c"]
 WORDS = [b"0", b"1", b"3", b"-1", b"-2", b"9", b"007", b"1.5", b"f", b"g", b"", b"text"]

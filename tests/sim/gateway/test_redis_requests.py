@@ -5,8 +5,8 @@ import pytest
 from kvbus.errors import RequestTimeout
 from kvbus.gateway.redis.requests.store import RefusalLog, Store
 from kvbus.gateway.redis.view import Entry
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, Fails
+from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, Fails
 
 LARGEST = (1 << 63) - 1
 

@@ -14,8 +14,11 @@ from kvbus.gateway.redis.scripts import script as script_module
 from kvbus.gateway.redis.scripts.calls import FORBIDDEN
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, QUEUED, Fails, raising
+from tests.sim.support.redis_gateway import Error, packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, QUEUED, Fails, raising
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 ADD = "return redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1) and redis.call('GET', KEYS[1])"
 ENDLESS = "while true do end"

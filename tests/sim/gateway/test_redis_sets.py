@@ -6,8 +6,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvbus.gateway.redis import evaluation, replies
-from tests.sim.redis_gateway import packed, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import Fails
+from tests.sim.support.redis_gateway import packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import Fails
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,8 @@ from structlog.testing import capture_logs
 from kvbus.gateway.databases import Databases
 from kvbus.gateway.settings import Address, Settings
 from kvbus.gateway.users import User
-from tests.sim.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, QUEUED, Fails
+from tests.sim.support.redis_gateway import STOPPED_CLOCK, AwaitableClient, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, QUEUED, Fails
 
 REFUSED = Fails("^ERR keyspace '.*' keeps siblings.* of its own.*=NEW_NAME --create.* add NEW_NAME --conflicts newest$")
 COMMANDS = [

@@ -12,8 +12,8 @@ from kvbus.gateway.redis.commands import sets as set_commands
 from kvbus.gateway.redis.replies import encode_in_steps
 from kvbus.gateway.redis.requests import store
 from kvbus.gateway.redis.requests.store import RefusalLog
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import Fails
+from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import Fails
 
 
 @pytest.fixture

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.sim.old_members import run_old_version
-from tests.sim.redis_gateway import simulated_cluster, simulated_gateway
-from tests.sim.redis_replies import OK, Fails
+from tests.sim.support.old_members import run_old_version
+from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
+from tests.sim.support.redis_replies import OK, Fails
 
 TRANSACTION = ("MULTI", "SET result 1", "EXEC")
 UNDECLARED_GET = ("EVAL", "return redis.call('get', 'k')", 0)

@@ -17,14 +17,14 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.sim.disk import MemoryDisk
 from kvbus.transfer.dump_info import with_dump_info
 from kvbus.transfer.records import Record, Version
-from tests.sim import switches
-from tests.sim.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
-from tests.sim.node_requests import ask, refusal
-from tests.sim.rebalancing import corrupt
-from tests.sim.restarts import restart
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.surveys import survey_of
-from tests.sim.switches import switch
+from tests.sim.support import switches
+from tests.sim.support.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.rebalancing import corrupt
+from tests.sim.support.restarts import restart
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.surveys import survey_of
+from tests.sim.support.switches import switch
 
 ROWS = []
 VALUES = {b"{%d}" % number: Random(number).randbytes(1000) for number in range(100)}

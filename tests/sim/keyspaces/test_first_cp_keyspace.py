@@ -8,11 +8,13 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.identity.rollback_detector import RollbackDetector
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.membership import KEYS, end_moves
-from tests.sim.node_requests import ask, order, refusal
-from tests.sim.rebalancing import wait_for
-from tests.sim.restarts import restart, restart_with_backup
-from tests.sim.worlds import settled_world
+from tests.sim.support.membership import KEYS, end_moves
+from tests.sim.support.node_requests import ask, order, refusal
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.restarts import restart, restart_with_backup
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def without_n4(mode):

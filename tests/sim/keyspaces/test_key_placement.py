@@ -6,8 +6,8 @@ from kvbus.client.machine.routing import RoutingTable
 from kvbus.core.keyspace import Keyspace, partition_of_key
 from kvbus.core.locator import Locator
 from kvbus.core.placement.tags import prefix_tag, tag_of
-from tests.sim.node_requests import ask, refusal
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.worlds import settled_world
 
 TAGS = {
     b"{anna}/cart": b"anna", b"cart/{anna}": b"anna", b"anna": b"anna", b"{}x": b"{}x", b"{}{a}": b"{}{a}",

@@ -18,8 +18,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.local.launch import StartError
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.rebalancing import wait_for
-from tests.sim.switches import VALUES, cluster, served
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.switches import VALUES, cluster, served
 from tests.unit.cli.invocation import kvbus
 from tests.unit.local.cluster_files import make
 

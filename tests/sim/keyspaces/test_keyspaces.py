@@ -2,7 +2,7 @@
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 def opened(world: World, **fields: object) -> None:

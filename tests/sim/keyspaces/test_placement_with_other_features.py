@@ -12,12 +12,15 @@ from kvbus.core.keyspace import Keyspace
 from kvbus_modes.cp.export import PAUSE_SECONDS
 from kvbus_modes.cp.raft import group_store
 from kvbus_storage.lsm.engine import LsmEngine
-from tests.sim import disk_faults
-from tests.sim.backups import NOW_MS, back_up, perform
-from tests.sim.node_requests import ask
-from tests.sim.transaction_cluster import cluster, leader
-from tests.sim.watchers import read, start
-from tests.sim.worlds import settled_world
+from tests.sim.support import disk_faults
+from tests.sim.support.backups import NOW_MS, back_up, perform
+from tests.sim.support.node_requests import ask
+from tests.sim.support.transaction_cluster import cluster, leader
+from tests.sim.support.watchers import read, start
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 BASE = 1 << 50
 

@@ -18,10 +18,10 @@ from kvbus.node.keyspace_stats import stored_bytes
 from kvbus.plugins import engine_plugin
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
-from tests.sim.redis_gateway import simulated_gateway
-from tests.sim.restarts import restart
-from tests.sim.saved_keyspace import SavedKeyspace
-from tests.sim.switches import switch
+from tests.sim.support.redis_gateway import simulated_gateway
+from tests.sim.support.restarts import restart
+from tests.sim.support.saved_keyspace import SavedKeyspace
+from tests.sim.support.switches import switch
 
 QUOTA_BYTES, VALUE_BYTES = 60_000, 2_000
 MANY = QUOTA_BYTES // 20

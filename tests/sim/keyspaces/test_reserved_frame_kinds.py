@@ -8,8 +8,8 @@ from kvbus.errors import ConfigError
 from kvbus.node import assembly
 from kvbus.plugins import capabilities_of, mode_plugin
 from tests.conformance import example_mode
-from tests.sim.node_requests import ask, refusal
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.worlds import settled_world
 
 
 def cluster(monkeypatch, first_kind, **options):

@@ -18,9 +18,9 @@ from kvbus.core.capabilities import BUILT_IN, CONSISTENCY_SETTINGS
 from kvbus.core.keyspace import Keyspace
 from kvbus.transfer.dump_info import Dumps, with_dump_info
 from kvbus.transfer.records import Number, Record, Version, record_line, record_of
-from tests.sim.backups import NOW_MS, back_up, perform
-from tests.sim.node_requests import ask
-from tests.sim.switches import cluster, served, switch
+from tests.sim.support.backups import NOW_MS, back_up, perform
+from tests.sim.support.node_requests import ask
+from tests.sim.support.switches import cluster, served, switch
 
 EXAMPLES = {
     "mode": "cp",

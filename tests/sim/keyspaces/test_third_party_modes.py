@@ -11,9 +11,9 @@ from kvbus.errors import Unsupported
 from kvbus.node import assembly
 from kvbus.plugins import capabilities_of, mode_plugin
 from tests.conformance.example_mode import PrimaryPlugin
-from tests.sim.node_requests import ask, refusal
-from tests.sim.restarts import restart
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.restarts import restart
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.world import World
 from tests.machine_steps import put
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize("routing", ["direct", "topology"])

@@ -9,7 +9,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.operations import OPERATIONS, in_scope
 from kvbus.errors import BadRequest
 from kvbus.runtime.transport.faults import LinkFaults
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

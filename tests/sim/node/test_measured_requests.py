@@ -14,7 +14,10 @@ from kvbus.sim.network import BadLine
 from kvbus.testing.recorder import Recorder
 from kvbus.torture.checks.counters import CounterCheck
 from kvbus.torture.workloads.script import Runner, ScriptOperation
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 both_modes = pytest.mark.parametrize("mode", ["ap", "cp"])
 ALL_LINKS = list(permutations(["n1", "n2", "n3"], 2))

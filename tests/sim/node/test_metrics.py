@@ -7,7 +7,10 @@ import pytest
 from kvbus.core.metrics import SECONDS_BUCKETS, Histogram, Metrics
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus.ports.mode import Limits
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYS = [b"%d" % number for number in range(8)]
 

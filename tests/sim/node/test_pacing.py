@@ -7,8 +7,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.pacing import SLICE_SECONDS
 from kvbus_modes.ap.repair import merkle_trees, partition_streaming
 from kvbus_modes.cp.raft import snapshots
-from tests.sim.restarts import emptied
-from tests.sim.worlds import settled_world
+from tests.sim.support.restarts import emptied
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 VALUES = {b"%d" % number: bytes(1100) for number in range(1600)}
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 from kvbus.sim.client import SimClient
-from tests.sim.flushed import KEYS, flushed
+from tests.sim.support.flushed import KEYS, flushed
 
 
 def paths(client: SimClient, key: bytes, r: int = 1) -> list[Mapping[str, Any]]:

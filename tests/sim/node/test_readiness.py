@@ -5,9 +5,12 @@ import pytest
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebuilds import is_ready, wait_until_ready
-from tests.sim.worlds import settled_world
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebuilds import is_ready, wait_until_ready
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 WITH_WITNESS = {"east": 1, "west": 1, "north": "witness"}
 

@@ -4,9 +4,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
 from kvbus_modes.cp.requests.engine_reads import read_from_engine
 from kvbus_modes.cp.requests.group_request import Gets
-from tests.sim.disk_faults import Damaged
-from tests.sim.membership import changed_before, end_moves, world_of
-from tests.sim.node_requests import ask, order, refusal
+from tests.sim.support.disk_faults import Damaged
+from tests.sim.support.membership import changed_before, end_moves, world_of
+from tests.sim.support.node_requests import ask, order, refusal
 
 
 def test_former_member_reports_that_it_has_left():

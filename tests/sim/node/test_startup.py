@@ -1,7 +1,7 @@
 """Node startup. A node whose links are not up yet must not assume that all of its peers are down."""
 
-from tests.sim.bench import Bench
-from tests.sim.worlds import settled_world
+from tests.sim.support.bench import Bench
+from tests.sim.support.worlds import settled_world
 
 
 def test_restarted_node_reports_no_key_as_absent_before_its_links_are_up() -> None:

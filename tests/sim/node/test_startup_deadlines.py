@@ -4,7 +4,9 @@ import pytest
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import RequestTimeout
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])

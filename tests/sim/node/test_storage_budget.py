@@ -8,8 +8,11 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage import LsmEngine
-from tests.sim.restarts import start_with
-from tests.sim.worlds import settled_world
+from tests.sim.support.restarts import start_with
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 KEYS = {"ap": 1000, "cp": 400}
 """Each partition needs several acknowledgements. An AP stream waits for fewer of them than a Raft snapshot."""

@@ -8,8 +8,8 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.node.machine import Node
 from kvbus_modes.ap.mode import ApMode
-from tests.sim.node_requests import ask
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask
+from tests.sim.support.worlds import settled_world
 
 AP = {"default": Keyspace(name="default", n=2, r=1, w=2)}
 BOTH = {**AP, "cp": Keyspace(name="cp", mode="cp", n=2)}

@@ -2,9 +2,13 @@
 
 from collections import Counter
 
+import pytest
+
 from kvbus.plugins import mode_plugin
 from kvbus.ports.mode import Limits
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 def alone(**settings):

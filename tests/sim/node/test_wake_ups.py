@@ -7,8 +7,8 @@ from kvbus.core.types import NodeIndex
 from kvbus.errors import RequestTimeout
 from kvbus.sim.client import SimClient
 from kvbus.sim.world import World
-from tests.sim.bench import Bench
-from tests.sim.worlds import settled_world
+from tests.sim.support.bench import Bench
+from tests.sim.support.worlds import settled_world
 
 
 def waiting(deadline_ms: int = 5000) -> tuple[World, SimClient]:

@@ -20,7 +20,10 @@ from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import RequestParser
 from kvbus.wire.peer_frames import pack_head
 from kvbus_modes.ap.frames import NO_FAILURES, WRITE_ACK
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 # The entry points of the code that a real node shares with a simulated one.
 ENTRY_POINTS = {

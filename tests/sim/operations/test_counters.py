@@ -8,6 +8,9 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import BadRequest, ClientError, RequestTimeout, Unsupported
 from kvbus.testing.harness.simulated import SimulatedCluster
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 KEYSPACES = {"default": Keyspace(name="default", mode="cp"), "cart": Keyspace(name="cart", mode="ap")}
 
 

@@ -5,12 +5,12 @@ import pytest
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.harness.simulated import SimulatedCluster
-from tests.sim.long_receipts import long_receipts
-from tests.sim.membership import end_moves
-from tests.sim.raft_logs import limit_logs
-from tests.sim.rebuilds import wait_until_ready
-from tests.sim.restarts import start_with
-from tests.sim.worlds import settled_world
+from tests.sim.support.long_receipts import long_receipts
+from tests.sim.support.membership import end_moves
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.rebuilds import wait_until_ready
+from tests.sim.support.restarts import start_with
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", mode="cp")}
 HOUR_MS = 3_600_000

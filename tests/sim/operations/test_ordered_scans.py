@@ -15,9 +15,12 @@ from kvbus.transfer.records import Record
 from kvbus_modes.cp.raft import group_store
 from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
-from tests.sim.node_requests import ask, refusal
-from tests.sim.raft_logs import limit_logs
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.raft_logs import limit_logs
+from tests.sim.support.worlds import settled_world
+
+pytestmark = pytest.mark.tier("nightly")
+
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 ORDERS = [b"{anna}/order/%03d" % number for number in range(40)]

@@ -13,7 +13,7 @@ from kvbus_modes.ap.replica.ranges import ANSWER_WORK
 from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.memtable import Memtable
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 KEYS = [b"{%c}%d" % (tag, number) for tag in b"abc" for number in range(170)]

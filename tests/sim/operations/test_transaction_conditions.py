@@ -4,8 +4,8 @@ import pytest
 
 from kvbus import BadRequest, TxnConflict, Unsupported
 from kvbus.wire import request_options
-from tests.sim.old_members import run_old_version
-from tests.sim.transaction_cluster import cluster, leader
+from tests.sim.support.old_members import run_old_version
+from tests.sim.support.transaction_cluster import cluster, leader
 
 
 @pytest.fixture(scope="module")

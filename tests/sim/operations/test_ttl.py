@@ -8,6 +8,9 @@ from kvbus.client import GetReply, Siblings
 from kvbus.core.keyspace import Keyspace
 from kvbus.testing.harness.simulated import SimulatedCluster
 
+pytestmark = pytest.mark.tier("quick")
+
+
 KEYSPACES = {"default": Keyspace(name="default", mode="ap"), "bank": Keyspace(name="bank", mode="cp")}
 
 

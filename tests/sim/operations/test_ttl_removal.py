@@ -6,10 +6,10 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import Unsupported
 from kvbus.sim.client import SimClient
 from kvbus.wire import request_options
-from tests.sim.node_requests import concurrently
-from tests.sim.old_members import run_old_version
-from tests.sim.touch_cluster import KEYSPACES, cluster
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import concurrently
+from tests.sim.support.old_members import run_old_version
+from tests.sim.support.touch_cluster import KEYSPACES, cluster
+from tests.sim.support.worlds import settled_world
 
 TYPED = {f"typed_{mode}": Keyspace(name=f"typed_{mode}", mode=mode, typed=True) for mode in ("ap", "cp")}
 ALL = KEYSPACES | TYPED

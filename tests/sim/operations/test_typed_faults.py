@@ -13,10 +13,10 @@ from kvbus.sim.process import Process
 from kvbus_modes.ap import frames
 from kvbus_modes.ap.repair import anti_entropy_frames
 from kvbus_modes.ap.versions.record import decode_record
-from tests.sim.node_requests import ask, refusal
-from tests.sim.restarts import restart, start_with
-from tests.sim.tombstones import GRACE_SECONDS, stored
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.restarts import restart, start_with
+from tests.sim.support.tombstones import GRACE_SECONDS, stored
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default", typed=True)}
 

@@ -13,7 +13,7 @@ from kvbus.torture.checks.typed import check_typed
 from kvbus.torture.plan import BOTH_MODES, SWARM, Fault, Plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.typed import TypedOperations
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 from tests.typed_calls import perform
 
 

@@ -16,6 +16,8 @@ from kvbus.torture.run import Result, run_plan
 from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 def run(seed: int, seconds: float = 5.0) -> Result:
     return run_plan(draw_plan(seed, seconds=seconds))

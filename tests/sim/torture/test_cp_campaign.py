@@ -7,6 +7,8 @@ from kvbus.torture.nemesis import THEMES, draw_plan
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import run_plan
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 @pytest.mark.parametrize("seed", range(len(THEMES)))
 def test_cp_guarantees_hold_in_every_theme(seed: int) -> None:

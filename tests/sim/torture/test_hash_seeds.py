@@ -3,13 +3,17 @@
 import os
 import sys
 
+import pytest
+
 from kvbus.core.keyspace import Keyspace
 from kvbus.torture.nemesis import draw_plan
 from kvbus.torture.run import run_plan
 from kvbus.torture.workloads.watcher import Watcher
 from tests.programs import output_of
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 from tests.tidy.tree import CHECKOUT
+
+pytestmark = pytest.mark.tier("nightly")
 
 
 class TracedWatcher(Watcher):

@@ -5,7 +5,7 @@ import pytest
 from kvbus.identity.handshake import Handshake
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.swarm.operator import Operator
-from tests.sim.membership import end_moves, world_of, write
+from tests.sim.support.membership import end_moves, world_of, write
 
 
 def restart(world, name):

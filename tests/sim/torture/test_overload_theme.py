@@ -8,6 +8,8 @@ from kvbus.sim.world import World
 from kvbus.torture.overload_scenario import draw_overload_plan
 from kvbus.torture.run import run_plan
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_cluster_serves_a_spike_and_recovers(mode):

@@ -5,6 +5,9 @@ import pytest
 from kvbus.torture.plan import Fault, Plan
 from kvbus.torture.run import run_plan
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 COMMON = {
     "metrics", "recovery", "answered", "honest", "settled", "reach", "availability", "convergence", "watched",
     "recovered", "keyspaces", "rebuilds", "losses", "replicated", "cluster time",

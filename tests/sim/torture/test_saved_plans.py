@@ -9,6 +9,9 @@ from kvbus.torture.plan import read_plan
 from kvbus.torture.run import run_plan
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 PLANS = sorted(path for folder in ("sim", "mutants") for path in (CHECKOUT / "tests" / folder / "plans").glob("*.json"))
 
 

@@ -5,6 +5,8 @@ import pytest
 from kvbus.errors import RequestTimeout
 from kvbus.sim.world import World
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 @pytest.fixture
 def world():

@@ -7,6 +7,9 @@ import pytest
 
 from kvbus.torture.swarm.items import Items
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 REPLIES = {
     "put": {"ok": True},
     "get": {"ok": True, "values": [b"1"], "ctx": b""},

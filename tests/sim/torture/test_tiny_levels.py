@@ -1,7 +1,7 @@
 """A swarm plan with ``tiny_levels`` reaches the tiered compactions of the LSM engine."""
 
 from kvbus.torture.plan import BOTH_MODES, SWARM, Plan
-from tests.sim.tiered_seeds import run_and_count
+from tests.sim.support.tiered_seeds import run_and_count
 
 
 def test_tiny_levels_reach_the_tiers():

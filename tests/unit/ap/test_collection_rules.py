@@ -12,7 +12,7 @@ from kvbus_modes.ap import frames as ap_frames
 from kvbus_modes.ap.merkle import fingerprint
 from kvbus_modes.ap.repair import anti_entropy_frames as frames
 from kvbus_modes.ap.repair.two_rounds import GARBAGE_COLLECTION_JOB
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 KEY = b"cart"
 GRACE_SECONDS, PAUSE_SECONDS, JOB_SECONDS = 600, 30, 15

@@ -18,7 +18,7 @@ from kvbus_modes.ap.repair import merkle_trees as trees
 from kvbus_modes.ap.repair.merkle_trees import MerkleTrees
 from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.siblings import EpochLease
-from tests.sim.copies import version
+from tests.sim.support.copies import version
 from tests.unit.ap.memory_replica import HEADS, new_engine, new_replica, write
 
 

@@ -20,6 +20,9 @@ from kvbus_modes.ap.versions.record import (
 from kvbus_modes.ap.versions.siblings import MAX_COUNTER, EpochLease
 from kvbus_modes.ap.versions.version_vectors import VECTOR_HEADS
 
+pytestmark = pytest.mark.tier("data")
+
+
 SERVER = 1
 FLOOR, NEXT_EPOCH = 4, 7
 ACTORS: list[Actor] = [(0, 5), (1, 3), (1, 4), (1, 5), (1, 6), (1, 8), (2, 5)]

@@ -6,7 +6,7 @@ from kvbus.core.metrics import Metrics
 from kvbus.store.engine_ranges import SLICE_BYTES
 from kvbus_modes.ap.frames import ack_payload
 from kvbus_modes.ap.repair.partition_streaming import send_partition
-from tests.sim.copies import version
+from tests.sim.support.copies import version
 from tests.unit.ap.memory_replica import HEADS, new_replica, write
 
 

@@ -12,7 +12,7 @@ from kvbus_modes.ap.replica.store import Replica
 from kvbus_modes.ap.versions.context import join_all
 from kvbus_modes.ap.versions.record import Sibling, encode_record
 from kvbus_modes.ap.versions.siblings import EpochLease
-from tests.sim.copies import version
+from tests.sim.support.copies import version
 from tests.workers import NO_WORKER
 
 SPACE = Keyspace(name="default")

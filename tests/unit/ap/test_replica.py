@@ -5,7 +5,7 @@ import pytest
 from kvbus.core.tick import Effects
 from kvbus_modes.ap.frames import NO_DIGEST, write_payload
 from kvbus_modes.ap.versions.record import spans
-from tests.sim.copies import version
+from tests.sim.support.copies import version
 from tests.unit.ap.memory_replica import HEADS, new_replica, write
 
 

@@ -13,6 +13,9 @@ from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, coordinate, merge, read, read_column
 from tests.unit.ap.versions import CAP, context_of, copy_of, put
 
+pytestmark = pytest.mark.tier("data")
+
+
 NOW_MS = 1_000
 SX, SY, SZ = 1, 2, 3
 

@@ -17,6 +17,9 @@ from kvbus_modes.ap.versions.record import decode_record, without_values
 from kvbus_modes.ap.versions.siblings import LOGICAL_BITS, EpochLease, coordinate, merge, read
 from kvbus_modes.ap.versions.touches import touch
 
+pytestmark = pytest.mark.tier("data")
+
+
 SEEDS = range(300)
 EMPTY = b"\x01\x00\x00"
 

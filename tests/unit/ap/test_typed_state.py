@@ -15,6 +15,8 @@ from kvbus_modes.ap.versions.typed import fold
 from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes
 from tests.unit.ap.typed_replica import NOW, Replica, add
 
+pytestmark = pytest.mark.tier("data")
+
 
 def remove(*members):
     return Edit(False, dict.fromkeys(members))

@@ -21,6 +21,9 @@ from kvbus_modes.ap.versions.context import Actor, Context, Dot, join_all
 from kvbus_modes.ap.versions.record import spans
 from kvbus_modes.ap.versions.siblings import EpochLease, coordinate, merge, read
 
+pytestmark = pytest.mark.tier("data")
+
+
 HISTORIES = 6_000
 LONG_HISTORIES = 60
 REPLICAS = range(3)

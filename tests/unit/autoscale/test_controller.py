@@ -18,6 +18,8 @@ from tests.unit.autoscale.fake_cluster import (
     controller,
 )
 
+pytestmark = pytest.mark.tier("data")
+
 
 @PROVIDERS
 def test_a_cluster_grows_and_shrinks_with_its_traffic(

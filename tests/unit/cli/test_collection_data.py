@@ -14,7 +14,7 @@ from kvbus.cli.data import watch
 from kvbus.cli.key_parts import decoded_key
 from kvbus.cli.main import app
 from kvbus.cli.whole_values import value_lines
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 FLAG = {"enabled": True, "percent": 78, "rules": {"country": ["DE", "NO"], "plan": ["pro"]}, "version": 90}

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 # Python 3.15 passes the Latin-1 byte of an accented letter as a surrogate.

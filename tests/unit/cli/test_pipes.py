@@ -5,7 +5,7 @@ from typer.testing import CliRunner
 
 from kvbus.cli.main import app
 from kvbus.core.keyspace import Keyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
 NAMES = [b"\xff", *(name.encode() for name in ("北\u3000南", "10\u00a0km", "\U0001f469\u200d\U0001f4bb", "a\\nb"))]

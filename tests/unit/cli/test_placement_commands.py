@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from kvbus.cli.cluster import keyspace
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.data import scan
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 def test_a_tagged_keyspace_is_added_and_scanned_in_reverse(monkeypatch):

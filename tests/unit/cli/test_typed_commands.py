@@ -23,12 +23,15 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.ports.mode import Limits
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from kvbus_modes.ap.versions.siblings import merge
-from tests.sim.backups import NOW_MS, perform
-from tests.sim.node_requests import ask, refusal
-from tests.sim.watchers import start
-from tests.sim.worlds import settled_world
+from tests.sim.support.backups import NOW_MS, perform
+from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.watchers import start
+from tests.sim.support.worlds import settled_world
 from tests.unit.ap.typed_replica import Replica, add
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
+
+pytestmark = pytest.mark.tier("data")
+
 
 STORED = {
     b"d/counter": TypedValue(b"-3"),

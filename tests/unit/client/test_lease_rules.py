@@ -8,7 +8,7 @@ from kvbus import LockLost, LockTimeout
 from kvbus.client.api.lease import Lease, lock_settings
 from kvbus.client.sync.lock import Lock
 from kvbus.core.keyspace import Keyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 TTL_SECONDS = 3
 

@@ -21,6 +21,8 @@ from kvbus.node.data_directory import topology_of
 from kvbus.torture.plan import read_plan
 from kvbus.torture.swarm.draw import draw_swarm_plan
 
+pytestmark = pytest.mark.tier("data")
+
 
 def member(n, racks=1, dcs=1, weight=1.0):
     place = {"dc": f"dc{n % dcs}", "rack": f"r{n % racks}", "weight": weight}

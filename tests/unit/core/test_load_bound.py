@@ -15,6 +15,9 @@ import pytest
 from kvbus.core.placement.table import PlacedNode, load_bounds, place
 from tests.unit.core.placement_proof import check_load, fair_shares
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 PARTITIONS, REPLICAS = 1024, 3
 
 

@@ -24,6 +24,9 @@ from tests.unit.core.placement_proof import (
     usual_bound,
 )
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 SIZES = (3, 4, 5, 6, 7, 9, 12, 16, 24, 32, 50, 64, 100)
 MIXED = (1.0, 2.0, 0.5, 1.0, 4.0)
 

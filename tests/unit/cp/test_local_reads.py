@@ -13,7 +13,7 @@ from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.cp import frames
 from kvbus_modes.cp.requests.group_request import Gets
 from kvbus_modes.cp.requests.read_index_reads import ReadIndex
-from tests.sim.single_group import group_at, one_group
+from tests.sim.support.single_group import group_at, one_group
 
 
 def frames_sent(world, kind):

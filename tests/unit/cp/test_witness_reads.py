@@ -2,7 +2,7 @@
 
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 
 def test_get_through_a_witness_finds_the_value():

@@ -12,6 +12,8 @@ from tests.monitoring import ALERTS, FOLDER, RULES, need_promtool, panel_express
 from tests.programs import output_of
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
 
 def promtool(*arguments: str) -> None:
     """Run promtool, or skip the test if it is not installed."""

@@ -16,6 +16,9 @@ from tests.kubernetes_packages import VERSIONS, validator
 from tests.programs import output_of, run_program
 from tests.tidy.tree import CHECKOUT
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 FOLDER = CHECKOUT / "kubernetes"
 
 

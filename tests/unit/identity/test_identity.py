@@ -16,6 +16,9 @@ from kvbus.ports.disk import HeldDisk
 from kvbus.runtime.disk.os_disk import OsDisk
 from kvbus.sim.disk import MemoryDisk
 
+pytestmark = pytest.mark.tier("data")
+
+
 YEAR_2025_MS = 1_735_689_600_000
 UNIT_MS = 15_000
 NOW_MS = YEAR_2025_MS + 1000 * UNIT_MS

@@ -13,7 +13,7 @@ from kvbus.identity.handshake import Handshake
 from kvbus.node.data_directory import DataDirectory, topology_of
 from kvbus.ports.disk import NEW_CLUSTER_NAME
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.worlds import founding_disk
+from tests.sim.support.worlds import founding_disk
 from tests.unit.identity.greetings import OWN
 from tests.unit.node.founders import FIRST, FOUNDERS, WALL_MS, Members, member
 

@@ -14,6 +14,9 @@ from kvbus.node.flow_control.request_queue import RESERVED_REQUESTS, TICK_COST, 
 from kvbus.wire.cbor import decode_map, dumps
 from tests.unit.core.manual_replies import ManualReplies
 
+pytestmark = pytest.mark.tier("data")
+
+
 STEP = 0.01
 BATCH = 50
 

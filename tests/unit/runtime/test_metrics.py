@@ -12,7 +12,7 @@ from kvbus.core.types import NodeIndex
 from kvbus.plugins import mode_plugin
 from kvbus.runtime.metrics import NodeCollector, exposition, registry_for
 from tests.monitoring import metrics_asked_for
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 

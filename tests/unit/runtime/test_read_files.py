@@ -18,6 +18,9 @@ from kvbus.runtime.disk.read_files import ReadFiles
 from kvbus_storage import EngineOptions, open_lsm
 from tests.workers import HandWorker
 
+pytestmark = pytest.mark.tier("data")
+
+
 SMALL = EngineOptions(memory_bytes=1 << 20, table_bytes=1024, compression="none")
 KEYS = [b"%04d" % number for number in range(1500)]
 

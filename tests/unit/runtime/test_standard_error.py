@@ -14,6 +14,9 @@ from kvbus.runtime import standard_error
 from kvbus.runtime.standard_error import BackgroundWriter
 from tests.live.command_server import environment
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 PIPE_BYTES = 4096
 # This script writes more than a pipe holds, through each of a node's logging paths, and then exits as after a bug.
 TALKATIVE = """

@@ -21,6 +21,9 @@ from kvbus.gateway.users import Users
 from kvbus.security.key_files import client_key, inline_client_key, is_inline
 from kvbus.security.new_keys import make_cluster, replace_cluster_key
 
+pytestmark = pytest.mark.tier("data")
+
+
 URL = "kvbus://127.0.0.1:1"
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvbus.cluster.paxos import Paxos
-from tests.sim.worlds import founding_disk, settled_world
+from tests.sim.support.worlds import founding_disk, settled_world
 
 
 def set_weight(world, via, weight):

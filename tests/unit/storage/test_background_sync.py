@@ -13,6 +13,8 @@ from kvbus.store.range_removal import prepare_range_drop
 from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_workload import KEYS, TINY, opened, state_of, used_bytes
 
+pytestmark = pytest.mark.tier("data")
+
 
 class Bench:
     """An engine whose fsyncs end only when the test calls ``end_sync``."""

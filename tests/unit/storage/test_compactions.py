@@ -26,6 +26,9 @@ from kvbus_storage.table.output import OutputPlan, write_tables
 from kvbus_storage.table.table import Table, open_table, read_footer, read_index
 from kvbus_storage.tombstone import TOMBSTONE
 
+pytestmark = pytest.mark.tier("data")
+
+
 OPTIONS = EngineOptions(level0_runs=2, level1_bytes=4096, level_ratio=2, guard_bytes=2048, table_bytes=1024)
 LOWEST, HIGHEST = b"", b"\xff" * 8
 

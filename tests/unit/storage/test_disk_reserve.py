@@ -16,6 +16,9 @@ from kvbus_storage.lsm.manifest import Manifest, write_manifest
 from kvbus_storage.lsm.manifest_format import VersionEdit
 from tests.unit.storage.lsm_workload import Clock, opened, settle, state_of
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 MIB = 1 << 20
 OPTIONS = EngineOptions()
 

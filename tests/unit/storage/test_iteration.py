@@ -18,6 +18,8 @@ from kvbus_storage.rocks.opening import open_rocks
 from tests.conformance.small_engine import SMALL
 from tests.workers import HandWorker
 
+pytestmark = pytest.mark.tier("data")
+
 HEAD = b"\0\0\0\1\0\1"
 ENGINES = ["memory", "lsm", "rocks"]
 

@@ -10,6 +10,9 @@ from kvbus_storage import EngineOptions
 from tests.unit.storage.lsm_files import ABSENT, OPTIONS, Contents, contents, disk_of, small_directory
 from tests.unit.storage.lsm_workload import HIGHEST, LOWEST, State, opened, settle, state_of
 
+pytestmark = pytest.mark.tier("data")
+
+
 Seen = tuple[object, ...]
 
 

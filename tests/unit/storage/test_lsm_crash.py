@@ -26,6 +26,9 @@ from tests.unit.storage.lsm_workload import (
 )
 from tests.workers import NO_WORKER
 
+pytestmark = pytest.mark.tier("data")
+
+
 Cut = Callable[[MemoryDisk, Random], MemoryDisk]
 
 

@@ -26,6 +26,9 @@ from tests.unit.storage.lsm_workload import (
     used_bytes,
 )
 
+pytestmark = pytest.mark.tier("data")
+
+
 keys = st.sampled_from(KEYS)
 records = st.one_of(st.binary(max_size=4), st.sampled_from((b"r" * 40, b"\0kvbus removed\0", b"x" * 900)))
 

@@ -16,6 +16,9 @@ from kvbus_storage import LsmEngine, raft_log
 from kvbus_storage.options import SyncPolicy
 from tests.unit.storage.lsm_workload import KEYS, TINY, Clock, State, opened, state_of, used_bytes
 
+pytestmark = pytest.mark.tier("data")
+
+
 GROUPS = (1, 2, 3)
 STEPS = 300
 

@@ -16,6 +16,9 @@ from kvbus_storage.options import EngineOptions, SyncPolicy
 from tests.unit.storage.lsm_workload import ManualClock
 from tests.workers import NO_WORKER
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 LOWEST, HIGHEST = b"", b"\xff" * 40
 
 State = dict[bytes, bytes]

@@ -26,6 +26,8 @@ from kvbus_storage.rocks.torn_log import ends_torn
 from tests.live.polling import wait_for
 from tests.workers import NO_WORKER
 
+pytestmark = pytest.mark.tier("data")
+
 LOWEST, HIGHEST = b"", b"\xff" * 40
 PLAIN = EngineOptions(memory_bytes=1 << 20, compression="none")
 

@@ -13,6 +13,9 @@ from kvbus_storage import EngineOptions, LsmEngine
 from tests.unit.storage.flushed_engine import PLAIN, flushed, put
 from tests.unit.storage.lsm_workload import Clock, opened, settle, state_of, used_bytes
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 ROOMY = replace(PLAIN, memory_bytes=8 << 20)
 
 

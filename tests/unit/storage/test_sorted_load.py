@@ -12,6 +12,9 @@ from kvbus_storage import EngineOptions, open_engine, open_lsm
 from kvbus_storage.lsm.manifest_format import AddedTable, VersionEdit
 from tests.workers import HandWorker
 
+pytestmark = pytest.mark.tier("data")
+
+
 PREFIX, END = bytes(5) + b"\1", bytes(5) + b"\2"
 OPTIONS = EngineOptions(table_bytes=1024, level1_bytes=1024, level_ratio=2, level0_runs=2, block_bytes=128)
 

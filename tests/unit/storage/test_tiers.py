@@ -14,6 +14,9 @@ from kvbus_storage.lsm.shape.guards import choose_guards, tiered_intervals
 from kvbus_storage.lsm.shape.tiers import ROOM_FACTOR, backlog_of
 from tests.unit.storage.lsm_workload import TIERED, TIERED_KEYS, Clock, Witness, Workload, opened, settle, state_of
 
+pytestmark = pytest.mark.tier("data")
+
+
 BUDGET = 1 << 20
 OPTIONS = EngineOptions(
     memory_bytes=BUDGET, level1_bytes=BUDGET, table_bytes=BUDGET // 8, guard_bytes=BUDGET // 16, compression="none"

@@ -36,6 +36,9 @@ from tests.unit.storage.storage_directory import (
 )
 from tests.workers import HandWorker
 
+pytestmark = pytest.mark.tier("data")
+
+
 LOG, MANIFEST = "log-00000004", "manifest-00000001"
 
 

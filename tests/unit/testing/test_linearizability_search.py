@@ -12,6 +12,9 @@ from kvbus.testing.windows import windows
 from tests.unit.testing.exhaustive_judge import is_legal, is_linearizable, small_history
 from tests.unit.testing.large_histories import Load, legal_history, with_stale_read
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 SMALL_HISTORIES = 1_000
 LOADS = {
     "revisions": Load(),

@@ -6,7 +6,7 @@ import pytest
 
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.liveness.clients import Attempt
-from tests.sim import plan_seeds
+from tests.sim.support import plan_seeds
 
 
 def call(seconds, error=""):

@@ -20,6 +20,9 @@ from kvbus.transfer.csv_tables import Columns
 from kvbus.transfer.file_formats import bounded_lines, entries
 from kvbus.transfer.records import KNOWN, BadRecord, Record, Version, record_line
 
+pytestmark = pytest.mark.tier("data")
+
+
 PEAR = ("pear", "2.50", None)
 PLUM = ("plum", "a, b", 60_000)
 

@@ -23,6 +23,9 @@ from kvbus.wire.peer_frames import is_plausible_offer
 from kvbus.wire.request_preview import keys_in, preview
 from kvbus.wire.typed_fields import _MAX_EDITED
 
+pytestmark = pytest.mark.tier("nightly")
+
+
 START = b"\xa3\x62id\x07\x62op\x63put\x65value"
 VALUES = st.recursive(
     st.none() | st.integers(-(2**63), 2**63) | st.floats() | st.text() | st.binary(max_size=300),

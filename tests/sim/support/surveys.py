@@ -2,7 +2,7 @@
 
 from kvbus.cli.connection import node_views
 from kvbus.cli.status.survey import NodeReport, combine_reports
-from tests.sim.node_requests import ask
+from tests.sim.support.node_requests import ask
 
 
 def survey_of(world):

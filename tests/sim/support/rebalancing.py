@@ -4,7 +4,7 @@ from random import Random
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.ports.engine import EngineSettings
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 VALUES = {b"key-%03d" % number: Random(number).randbytes(1000) for number in range(400)}
 

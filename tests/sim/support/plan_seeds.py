@@ -1,4 +1,4 @@
-"""``python -m tests.sim.plan_seeds SEEDS [PLAN...]`` runs saved plans with other seeds, and counts their failures.
+"""``python -m tests.sim.support.plan_seeds SEEDS [PLAN...]`` runs saved plans with other seeds and counts failures.
 
 A plan keeps its faults, but any change of the code moves its timing. Its saved seed may then miss the situation that it
 was saved for. ``SEEDS`` is a list such as ``1-20`` or ``4,17``. Without ``PLAN``, all saved plans run.

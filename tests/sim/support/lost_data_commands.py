@@ -1,4 +1,4 @@
-"""The table of :mod:`tests.sim.lost_data_table` for every kind of cluster, with an operator's command during the loss.
+"""The table of :mod:`.lost_data_table` for every kind of cluster, with an operator's command during the loss.
 
 Three of six members hold the same partitions, and each of them gets a fate. The other three can decide changes. The
 oracle does not depend on the modes of the keyspaces:
@@ -18,9 +18,19 @@ from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.errors import ClientError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.backups import perform
-from tests.sim.lost_data_table import ABSENT, BEHIND, EMPTY, ENDINGS, FATES, INTACT, RETURN, ROLLED_BACK, SNAPSHOTS
-from tests.sim.operated_cluster import OperatedCluster
+from tests.sim.support.backups import perform
+from tests.sim.support.lost_data_table import (
+    ABSENT,
+    BEHIND,
+    EMPTY,
+    ENDINGS,
+    FATES,
+    INTACT,
+    RETURN,
+    ROLLED_BACK,
+    SNAPSHOTS,
+)
+from tests.sim.support.operated_cluster import OperatedCluster
 
 ONLY_AP, FORMER_CP, MIXED = KINDS = ("only_ap", "former_cp", "mixed")
 REMOVE, FORCE, DECOMMISSION, SWITCH, JOIN = COMMANDS = ("remove", "force", "decommission", "switch", "join")

@@ -4,7 +4,7 @@ from random import Random
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"key-%02d" % number for number in range(40)]
 

@@ -13,7 +13,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.errors import ClientError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import STORAGE, World
-from tests.sim.rebuilds import wait_until_ready
+from tests.sim.support.rebuilds import wait_until_ready
 
 FULL_NODES = {"one": ("n1",), "majority": ("n1", "n2"), "all": ("n1", "n2", "n3")}
 FREE_SHARES = {"reserve": 0.95, "half": 0.47, "quarter": 0.23}

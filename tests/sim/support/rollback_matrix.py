@@ -13,9 +13,9 @@ from kvbus.ports.engine import EngineSettings
 from kvbus.sim.disk import MemoryDisk
 from kvbus.torture.swarm.rollbacks import newest_segment
 from kvbus_storage import TOOLS
-from tests.sim.damage_matrix import DAMAGES, damage_file
-from tests.sim.rebalancing import wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.damage_matrix import DAMAGES, damage_file
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {"default": Keyspace(name="default"), "ledger": Keyspace(name="ledger", mode="cp")}
 KEYS = [b"%02d" % number for number in range(12)]

@@ -35,7 +35,7 @@ from kvbus.sim.timeline import Timeline
 from kvbus.wire.cbor import decode_map, dumps
 from kvbus.wire.client_replies import encode_reply
 from kvbus.wire.client_requests import RequestParser
-from tests.sim.network import Network
+from tests.sim.support.network import Network
 from tests.workers import NO_WORKER
 
 Reply = dict[str, Any]

@@ -2,8 +2,8 @@
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.world import World
-from tests.sim.node_requests import order
-from tests.sim.worlds import settled_world
+from tests.sim.support.node_requests import order
+from tests.sim.support.worlds import settled_world
 
 SPACES = {
     "default": Keyspace(name="default", n=3, r=2, w=2),

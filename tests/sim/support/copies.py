@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from kvbus.core.placement.ring import key_hash, partition_of
 from kvbus_modes.ap.versions.context import ENTRY
 from kvbus_modes.ap.versions.record import encode_one
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 def version(

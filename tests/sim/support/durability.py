@@ -5,7 +5,7 @@ from random import Random
 from kvbus.plugins import engine_plugin
 from kvbus.ports.engine import EngineSettings
 from kvbus.ports.raft_log import RaftLog
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 from tests.workers import NO_WORKER
 
 

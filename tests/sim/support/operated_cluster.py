@@ -12,7 +12,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.sim.world import World
 from kvbus.switch.procedure import ModeSwitch, SwitchOptions
 from kvbus.torture.swarm.switching import InterruptibleDriver
-from tests.sim.switches import OTHER
+from tests.sim.support.switches import OTHER
 
 
 class OperatedCluster:

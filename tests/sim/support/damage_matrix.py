@@ -19,7 +19,7 @@ from kvbus_storage import TOOLS
 from kvbus_storage.log.format import Kind, segment_name, segment_number
 from kvbus_storage.log.reader import read_records
 from kvbus_storage.tools.manifest_scan import ManifestScan
-from tests.sim.rebalancing import finish, flush, leave, wait_for
+from tests.sim.support.rebalancing import finish, flush, leave, wait_for
 
 HISTORIES = ("writes", "flush", "compaction", "drop", "move", "rebuild", "snapshot", "archive", "references")
 DAMAGES = (

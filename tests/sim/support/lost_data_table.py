@@ -16,8 +16,8 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import Outcome
 from kvbus.errors import ClientError, NoQuorum
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.rollback_matrix import await_ready
-from tests.sim.worlds import settled_world
+from tests.sim.support.rollback_matrix import await_ready
+from tests.sim.support.worlds import settled_world
 
 INTACT, BEHIND, ROLLED_BACK, EMPTY, ABSENT = FATES = ("intact", "behind", "rolled_back", "empty", "absent")
 OWNERS, WITNESS = LAYOUTS = ("owners", "witness")

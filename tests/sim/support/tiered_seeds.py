@@ -1,4 +1,4 @@
-"""``python -m tests.sim.tiered_seeds FIRST LAST`` runs swarm seeds and counts those that reach tiered compactions."""
+"""``python -m tests.sim.support.tiered_seeds FIRST LAST`` counts the swarm seeds that reach tiered compactions."""
 
 import sys
 from collections import Counter

@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvbus_modes.ap.repair.anti_entropy import ANTI_ENTROPY_JOB
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 def fill(world: Bench, count: int, node: int = 0, prefix: bytes = b"k", size: int = 100, **options: Any) -> None:

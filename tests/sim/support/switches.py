@@ -6,8 +6,8 @@ from random import Random
 from kvbus.core.keyspace import Keyspace
 from kvbus.switch.procedure import ModeSwitch, SwitchOptions
 from kvbus.torture.swarm.switching import InterruptibleDriver
-from tests.sim.rebalancing import wait_for
-from tests.sim.worlds import settled_world
+from tests.sim.support.rebalancing import wait_for
+from tests.sim.support.worlds import settled_world
 
 VALUES = {b"key-%d" % number: b"value-%d" % number for number in range(50)}
 OTHER = {"ap": "cp", "cp": "ap"}

@@ -4,7 +4,7 @@ from typing import Any, cast
 
 from kvbus.consensus.group import Group
 from kvbus.plugins import mode_plugin
-from tests.sim.bench import Bench
+from tests.sim.support.bench import Bench
 
 
 def one_group(nodes: int = 3) -> tuple[Bench, list[int]]:

@@ -2,7 +2,7 @@
 
 from kvbus.core.keyspace import Keyspace
 from kvbus.sim.disk import MemoryDisk
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYS = [b"k%d" % number for number in range(60)]
 

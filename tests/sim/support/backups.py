@@ -7,7 +7,7 @@ from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets, require_members
 from kvbus.core.keyspace import Keyspace
 from kvbus.torture.swarm.backup_driver import SimulatedDriver
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 NOW_MS = 1_800_000_000_000
 

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.sim.redis_gateway import Error
+from tests.sim.support.redis_gateway import Error
 
 OK, QUEUED = b"OK", b"QUEUED"
 

@@ -1,7 +1,7 @@
 """Random sequences of the manual's procedures, none of which exceeds what the cluster tolerates.
 
 Each sequence must finish unattended, keep every acknowledged write and report no loss. To run a range of seeds, use
-``python -m tests.sim.routine_procedures FIRST LAST``.
+``python -m tests.sim.support.routine_procedures FIRST LAST``.
 """
 
 import logging
@@ -11,8 +11,8 @@ from itertools import count
 from random import Random
 
 from kvbus.sim.world import STORAGE
-from tests.sim.operated_cluster import OperatedCluster
-from tests.sim.worlds import founding_disk
+from tests.sim.support.operated_cluster import OperatedCluster
+from tests.sim.support.worlds import founding_disk
 
 # Each layout has the nodes and the replication factor. The usual ones appear several times.
 _LAYOUTS = [

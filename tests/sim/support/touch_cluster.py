@@ -1,7 +1,7 @@
 """A simulated cluster with a keyspace of each kind that serves ``touch``."""
 
 from kvbus.core.keyspace import Keyspace
-from tests.sim.worlds import settled_world
+from tests.sim.support.worlds import settled_world
 
 KEYSPACES = {
     "default": Keyspace(name="default"),

@@ -2,7 +2,7 @@
 
 from kvbus.sim.world import World
 from kvbus_storage.log.format import HEADER_BYTES
-from tests.sim.rebalancing import flush
+from tests.sim.support.rebalancing import flush
 
 
 def lose_tail(world: World, name: str, kept: float, *, flushes: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""A seeded fuzzer of the RESP parser and command dispatch: ``python -m tests.sim.redis_fuzzer SECONDS [SEED]``.
+"""A seeded fuzzer of the RESP parser and command dispatch: ``python -m tests.sim.support.redis_fuzzer SECONDS [SEED]``.
 
 Each case is one connection. It sends plausible commands as RESP arrays or inline, in random pieces, and half of the
 cases also corrupt the bytes. The gateway must not crash or hang, and its output must be valid RESP. Without corruption,
@@ -13,7 +13,7 @@ from time import monotonic
 from kvbus.gateway.redis.commands.table import COMMANDS
 from kvbus.gateway.redis.parser import ProtocolError, RequestParser
 from kvbus.gateway.redis.session_commands import SESSION_COMMANDS
-from tests.sim.redis_gateway import DATABASES, PASSWORD, Error, packed, simulated_cluster, simulated_gateway
+from tests.sim.support.redis_gateway import DATABASES, PASSWORD, Error, packed, simulated_cluster, simulated_gateway
 
 KEYS = [b"a", b"b", b"{t}a", b"{t}b", b"n"]
 NUMBERS = [b"0", b"1", b"2", b"3", b"-1", b"-3", b"7", b"100", b"007", b"1.5", b"-0.25", b"10239", b"10240"]
@@ -123,7 +123,7 @@ def fuzz(seconds: float, seed: int) -> Counter:
         try:
             counts += fuzz_cluster(seed)
         except BaseException as error:
-            error.add_note(f"Reproduce with: python -m tests.sim.redis_fuzzer 1 {seed}")
+            error.add_note(f"Reproduce with: python -m tests.sim.support.redis_fuzzer 1 {seed}")
             raise
         seed += 1
     return counts
