@@ -1,5 +1,7 @@
 """The id of a transaction does not replay after a restore that may have undone the transaction."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
@@ -115,3 +117,29 @@ def test_undone_increment_does_not_report_its_old_sum(typed):
         with pytest.raises(PossiblyUndone, match="new id"):
             world.client(name).incr("balance", 50, id="payment")
     assert [client.incr("balance", 50, id="again") for _ in range(2)] == [150, 150]
+
+
+@pytest.mark.parametrize(("prefix", "is_undone"), [(b"{anna}/order/", True), (b"{an", True), (b"{ben}/", False)])
+@pytest.mark.parametrize("cart", [b"{anna}/cart", b"anna"])
+def test_repetition_that_writes_nothing_counts_every_restore_that_can_select_its_tag(cart, prefix, is_undone):
+    def checkout(t):
+        if t.get(cart) is not None:
+            t.delete(cart), t.put("{anna}/order/1", "tea")
+
+    world = cluster("cp", 1, values={cart: b"tea", b"{anna}/order/0": b"", b"{ben}/cart": b""}, placement="tags")
+    saved, client = SavedKeyspace(world), world.client()
+    client.transact(checkout, id="checkout")
+    saved.restore(prefix=prefix, confirm_deletions=len)
+    with pytest.raises(PossiblyUndone) if is_undone else nullcontext():
+        client.transact(checkout, id="checkout")
+    assert client.exists("{anna}/order/1") is not is_undone
+
+
+def test_repetition_that_writes_nothing_has_only_its_own_key_under_the_placement_keys():
+    world = cluster("cp", 1, values={b"anna/balance": b"100", b"ben/balance": b"100"})
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna"), pay(client, "ben")
+    saved.restore(prefix=b"anna/")
+    assert client.txn(get=["ben/balance"], id="ben/event").replayed
+    with pytest.raises(PossiblyUndone):
+        client.txn(get=["anna/balance"], id="anna/event")
