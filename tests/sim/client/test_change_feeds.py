@@ -109,7 +109,7 @@ def test_cursor_of_a_busier_cluster_is_lost_at_once(single):
     consumer = Consumer(single, "{a}")
     with cluster_with_history(1, history_ms=0) as consumer.cluster:
         set_history(consumer.cluster, HISTORY_MS)
-        assert consumer.loss() == "restarted"
+        assert consumer.loss() == "replaced"
 
 
 @pytest.mark.parametrize("placement", ["keys", "tags"])

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
+from kvbus.core.history_positions import is_anchored
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
 from kvbus_modes.cp.raft import history_retention
@@ -35,6 +36,7 @@ class Leader:
             engine=self.engine,
             topology=topology,
             keyspaces={"default": KEYSPACE, "other": OTHER},
+            all_support=lambda feature: True,
             confirmed_ms=lambda wall_ms: wall_ms - self.unconfirmed_ms,
         )
         store = group_store(self.engine, [KEYSPACE, OTHER], topology)
@@ -61,6 +63,11 @@ class Leader:
 
     def marker(self):
         return next(iter(self.histories.markers(self.group).values()))
+
+    def read(self, position=None):
+        """Return the keys after a position, and the next position."""
+        positions = {GROUP: position}
+        return self.histories.read(KEYSPACE, positions, b"").keys, positions[GROUP]
 
     def keys(self):
         return self.histories.read(
@@ -200,17 +207,67 @@ def test_position_beyond_the_log_is_lost_only_after_a_later_heartbeat_round(tag_
         read()
 
 
+def with_writes(*steps):
+    """Return a leader that has applied one entry for each step. None is a write to another keyspace."""
+    leader = recording()
+    for after_ms in steps:
+        leader.wall_ms += after_ms or 0
+        leader.put(HEAD + b"key" if after_ms else OTHER.engine_head(GROUP) + b"key")
+    leader.apply()
+    return leader
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [((1, 1), (1, 2)), ((1, 1), (1, 2, 1)), ((1, 1), (1, None)), ((1, None), (1, 1)), ((None,), (1,)), ((1,), (None,))],
+)
+def test_position_is_lost_if_a_rollback_has_changed_the_records_before_it(before, after, is_trimmed):
+    position, leader = with_writes(*before).read()[1], with_writes(*after)
+    if is_trimmed and leader.maintain(KEEP_MS + 1):
+        leader.apply()
+    with pytest.raises(HistoryLost) as raised:
+        leader.read(position)
+    assert raised.value.details["cause"] == ("too_old" if is_trimmed and len(after) > len(before) else "replaced")
+
+
+def test_position_outlasts_the_removal_of_its_record_and_a_restart():
+    leader = with_writes(1, None)
+    _, position = leader.read()
+    assert leader.maintain(KEEP_MS) == 1
+    leader.put(HEAD + b"next")
+    leader.apply()
+    keys, following = leader.read(position)
+    leader.histories.forget()
+    assert (keys, leader.read(position), leader.read(following)) == ([b"next"], (keys, following), ([], following))
+
+
+def test_position_gains_its_anchor_when_all_members_know_anchors_and_then_keeps_it():
+    leader, position, anchored = with_writes(1), None, []
+    for is_supported in (False, False, True, False):
+        leader.context.all_support = lambda feature, answer=is_supported: answer
+        position = leader.read(position)[1]
+        anchored.append(is_anchored(position))
+    assert anchored == [False, False, True, True]
+
+
+def test_replica_that_is_behind_a_position_returns_it_unchanged():
+    position, leader = with_writes(1, 1).read()[1], with_writes(1)
+    leader.put(HEAD + b"unapplied")
+    assert leader.read(position) == ([], position)
+
+
 STARTED, ENDED = Marker(started_ms=7, floor=5), Marker(floor=5)
 
 
 @pytest.mark.parametrize(
     ("is_void", "marker", "index", "tag", "outcome"),
     [
-        (False, STARTED, None, 0, (11, 7)),
+        (False, STARTED, None, 0, 11),
         (False, ENDED, None, 0, NoQuorum),
-        (False, STARTED, 5, 7, (5, 7)),
+        (False, STARTED, 5, 7, 5),
         (False, STARTED, 4, 7, "too_old"),
-        (False, STARTED, 12, 7, (12, 7)),
+        (False, STARTED, 12, 7, 12),
         (True, STARTED, 13, 7, "replaced"),
         (False, STARTED, 10, 8, "restarted"),
         (False, ENDED, 10, 0, "restarted"),
