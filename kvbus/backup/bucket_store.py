@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from threading import Event
@@ -18,12 +18,14 @@ from kvbus.backup.bucket_settings import BucketSettings, bucket_settings
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
+    from obstore import ObjectMeta
     from obstore.store import ClientConfig, S3Config
 
 
 RETRY_SECONDS = 300.0
 """The time for which a request is retried after a transient failure."""
 FIRST_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 1.0, 15.0
+_LISTED_FILES = 1000
 _QUICK_RETRIES, _QUICK_RETRY_SECONDS = 3, 10
 """obstore's own retries. They are brief, because obstore also retries permanent failures and cannot be cancelled."""
 
@@ -79,9 +81,25 @@ class BucketStore:
         return self._request(download, may_be_missing=True)
 
     def files(self, folder: str) -> Iterator[tuple[str, float]]:
-        entries = self._request(lambda: self._store.list(folder).collect())  # pyright: ignore[reportUnknownMemberType]
-        for entry in entries:
-            yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
+        chunks: Iterator[Sequence[ObjectMeta]] | None = None
+        last: str | None = None
+
+        def next_chunk() -> Sequence[ObjectMeta]:
+            nonlocal chunks
+            # A listing that has failed cannot continue, so a retry begins another one after the last file.
+            current, chunks = chunks or self._store.list(folder, offset=last, chunk_size=_LISTED_FILES), None  # pyright: ignore[reportUnknownMemberType]
+            chunk = next(current, ())
+            chunks = current
+            return chunk
+
+        while entries := self._request(next_chunk):
+            last = entries[-1]["path"]
+            for entry in entries:
+                yield entry["path"].removeprefix(f"{folder}/"), entry["last_modified"].timestamp()
+
+    def folders(self, folder: str) -> list[str]:
+        listing = self._request(lambda: self._store.list_with_delimiter(folder))  # pyright: ignore[reportUnknownMemberType]
+        return [path.removeprefix(f"{folder}/") for path in listing["common_prefixes"]]
 
     def changed_at(self, folder: str, name: str) -> float | None:
         try:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple, Self, cast
 
 from kvbus.backup.repository import Repository
-from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
+from kvbus.backup.steps import FAILURES, AdminRequest, Blocking, Discover, Get, Parallel, Procedure, Sleep, Step
 from kvbus.client import AsyncClient
 from kvbus.client.api.member_id import MemberId
 from kvbus.errors import ClientError
@@ -46,13 +46,17 @@ class Driver:
 
     async def run[T](self, procedure: Procedure[T]) -> T:
         """Perform all steps of a procedure, and return its result."""
-        result: object = None
-        while True:
-            try:
-                step = procedure.send(result)
-            except StopIteration as end:
-                return cast("T", end.value)
-            result = await self._perform(step)
+        try:
+            step = next(procedure)
+            while True:
+                try:
+                    result = await self._perform(step)
+                except FAILURES as error:
+                    step = procedure.throw(error)
+                else:
+                    step = procedure.send(result)
+        except StopIteration as end:
+            return cast("T", end.value)
 
     async def _perform(self, step: Step) -> object:
         if isinstance(step, AdminRequest | Get | Discover):
@@ -61,7 +65,15 @@ class Driver:
             except ClientError as error:
                 return error
         if isinstance(step, Parallel):
-            return await asyncio.gather(*map(self.run, step.procedures))
+            tasks = [asyncio.create_task(self.run(each)) for each in step.procedures]
+            try:
+                return await asyncio.gather(*tasks)
+            finally:
+                # If one procedure has failed, the others must not continue beside a later attempt.
+                for task in tasks:
+                    task.cancel()
+        if isinstance(step, Blocking):
+            return await asyncio.to_thread(step.function)
         if isinstance(step, Sleep):
             await asyncio.sleep(step.seconds)
             return None

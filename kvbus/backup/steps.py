@@ -4,10 +4,14 @@ A *procedure* is a generator that yields steps and receives their results. ``dri
 sockets and files, and the simulator runs the same procedures in virtual time.
 """
 
-from collections.abc import Generator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from kvbus.errors import KvbusError
 
 type Reply = Mapping[str, Any]
+FAILURES = (KvbusError, OSError)
+"""The errors of a step that a driver raises inside the procedure."""
 
 
 class Discover(NamedTuple):
@@ -38,6 +42,12 @@ class Store(NamedTuple):
     page: bytes
 
 
+class Blocking(NamedTuple):
+    """Call a function that may wait for a store, while other procedures continue. The result is its return value."""
+
+    function: Callable[[], object]
+
+
 class Sleep(NamedTuple):
     """Wait. The result is None."""
 
@@ -50,10 +60,15 @@ class Parallel(NamedTuple):
     procedures: Sequence[Procedure[Any]]
 
 
-type Step = Discover | AdminRequest | Get | Store | Sleep | Parallel
+type Step = Discover | AdminRequest | Get | Store | Blocking | Sleep | Parallel
 type Procedure[T] = Generator[Step, Any, T]
 
 
 def single(step: Step) -> Procedure[Any]:
     """Return a procedure that performs one step and returns its result."""
     return (yield step)
+
+
+def blocking[T](function: Callable[[], T]) -> Procedure[T]:
+    """Return a procedure that performs a :class:`Blocking` step, and has the type of its result."""
+    return cast("T", (yield Blocking(function)))

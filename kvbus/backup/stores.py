@@ -43,6 +43,10 @@ class FileStore(Protocol):
         """Yield the name of each file in a folder and the Unix time of its last change."""
         ...
 
+    def folders(self, folder: str) -> list[str]:
+        """Return the names of the folders in a folder."""
+        ...
+
     def changed_at(self, folder: str, name: str) -> float | None:
         """Return the Unix time of a file's last change, or None if the file does not exist."""
         ...
@@ -98,6 +102,9 @@ class DirectoryStore:
                 except FileNotFoundError:
                     # Another backup has renamed its partial file in the meantime.
                     continue
+
+    def folders(self, folder: str) -> list[str]:
+        return [name for name, _ in self.files(folder) if is_dir(self._root / folder / name)]
 
     def changed_at(self, folder: str, name: str) -> float | None:
         try:

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, cast
 
 from kvbus.backup.manifest import KeyspaceBackup
-from kvbus.backup.steps import AdminRequest, Discover, Get, Parallel, Procedure, Sleep, Step
+from kvbus.backup.steps import FAILURES, AdminRequest, Blocking, Discover, Get, Parallel, Procedure, Sleep, Step, Store
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, RequestTimeout, error_from_map
 from kvbus.sim.plain_client import Fields, PlainClient
@@ -46,14 +46,21 @@ class SimulatedDriver:
 
         ``callback`` receives the procedure's return value, or the ``ClientError`` that the procedure raises.
         """
+        self._resume(procedure, callback, partial(procedure.send, result))
+
+    def _resume(self, procedure: Procedure[Any], callback: Callback, advance: Callable[[], Step]) -> None:
         try:
-            step = procedure.send(result)
+            step = advance()
         except StopIteration as end:
             callback(end.value)
         except ClientError as error:
             callback(error)
         else:
-            self._perform(step, partial(self.run, procedure, callback))
+            if isinstance(step, Blocking):
+                resume = partial(self._resume, procedure, callback, partial(_call, procedure, step))
+                self._world.timeline.at(self.now + self._rng.uniform(0, _MAX_DELAY_SECONDS), resume)
+            else:
+                self._perform(step, partial(self.run, procedure, callback))
 
     def pages(self, keyspace: KeyspaceBackup) -> list[Page]:
         """Return the pages of a keyspace in a backup."""
@@ -74,6 +81,7 @@ class SimulatedDriver:
         elif isinstance(step, Sleep):
             timeline.at(timeline.now + step.seconds, partial(callback, None))
         else:
+            assert isinstance(step, Store)
             self._pages.append(step.page)
             callback((str(len(self._pages) - 1), len(step.page)))
 
@@ -133,3 +141,12 @@ class SimulatedDriver:
         if node not in self._clients or self._clients[node].node != world.processes[node].index:
             self._clients[node] = world.open_plain_client(node)
         self._clients[node].ask(fields, on_reply, patience=seconds)
+
+
+def _call(procedure: Procedure[Any], step: Blocking) -> Step:
+    """Pass the result or the error of a blocking step to its procedure, and return the next step."""
+    try:
+        result = step.function()
+    except FAILURES as error:
+        return procedure.throw(error)
+    return procedure.send(result)
