@@ -118,6 +118,13 @@ EngineOption = Annotated[
 KeyArgument = Annotated[
     str, typer.Argument(metavar="KEY", description="The key, stored as UTF-8.", callback=_key, show_default=False)
 ]
+TagOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TAG",
+        description="Select the keys with this hash tag in all collections, such as acme, or '[42]' for an integer.",
+    ),
+]
 PartsOption = Annotated[
     str | None,
     typer.Option(

@@ -1,5 +1,6 @@
 """A page of a backup, which holds rows in a form that is the same for all modes. Source: FORMAT.md of kvbus.backup."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from struct import pack, unpack
 
@@ -26,6 +27,10 @@ class Page:
         self.values.append(value)
         self.expiries_ms.append(expiry_ms)
         self.revisions.append(revision)
+
+    def rows(self) -> Iterator[tuple[bytes, bytes, int, int]]:
+        """Yield the arguments of :meth:`add` for each row."""
+        return zip(self.keys, self.values, self.expiries_ms, self.revisions, strict=True)
 
     def encode(self) -> bytes:
         """Return the page's bytes."""

@@ -15,6 +15,7 @@ from kvbus.backup.procedure import BackupOptions
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.backup.targets import Target, prepare_targets
 from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.backup.selection import KeySelection
 from kvbus.core.history import MIN_HISTORY_MS
 from kvbus.core.keyspace import DEFAULT_KEYSPACE, Keyspace
 from kvbus.errors import ClientError
@@ -129,7 +130,7 @@ class Drill:
         scheduled_backup()
         with world.client() as client:
             for keyspace in (session.keyspace for session in self._sessions):
-                marker = Marker(salvage.name, {keyspace: keyspace}, _PREFIX)
+                marker = Marker(salvage.name, {keyspace: keyspace}, KeySelection(_PREFIX))
                 items = [(key, b"x") for key in self._saved_keys(salvage, keyspace)]
                 client.put(MARKER_KEY, marker.encode(), keyspace=keyspace)
                 client.put_many(items[: self._rng.randint(0, len(items))], keyspace=keyspace, raise_on_error=True)

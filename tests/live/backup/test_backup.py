@@ -23,6 +23,7 @@ from kvbus.cli.main import app
 from kvbus.client.machine.batching import Frame
 from kvbus.core.backup.marker import MARKER_KEY, Marker
 from kvbus.core.backup.page import Page
+from kvbus.core.backup.selection import KeySelection
 from kvbus.errors import ClientError, Conflict
 from tests.live.backups import BANK, contents, fill, partitions
 from tests.live.cluster_commands import kvbus
@@ -198,7 +199,7 @@ def test_a_page_is_written_in_full_size_frames(single, monkeypatch):
 
     async def write():
         async with BulkClient(single.addresses) as client:
-            await PageWriter(client, "default", b"", if_absent=False).write(page)
+            await PageWriter(client, "default", if_absent=False).write(page)
 
     monkeypatch.setattr(Frame, "encode", counted)
     asyncio.run(write())
@@ -249,7 +250,7 @@ def test_keep_and_restore_tell_clusters_of_one_name_apart(single, tmp_path):
         assert (real in question, "choose a backup with --at" in question, contents(new, "default")) == (True, True, {})
         # An interrupted restore has answered the question, so the same command continues it.
         with Client(new.addresses) as client:
-            client.put(MARKER_KEY, Marker(real, {"default": "default"}, b"g/").encode())
+            client.put(MARKER_KEY, Marker(real, {"default": "default"}, KeySelection(b"g/")).encode())
             client.put(b"g/0", b"half")
         assert "restore into default was unfinished" in kvbus(new, "backup", tmp_path, "--keep", 1, code=1)
         kvbus(new, "restore", tmp_path, "--at", real, "--prefix", "g/1", "--if-absent")

@@ -9,7 +9,7 @@ import pytest
 from kvbus.client.naming import RESULT_PREFIX
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.typed.values import TypedValue
-from kvbus.errors import ConfigError, NoQuorum, TooLarge, TooManySiblings, Unauthorized
+from kvbus.errors import BadRequest, ConfigError, NoQuorum, TooLarge, TooManySiblings, Unauthorized
 from kvbus_modes.ap.versions.context import EMPTY, ENTRY
 from kvbus_modes.ap.versions.record import encode_one
 from kvbus_modes.ap.versions.siblings import merge
@@ -203,3 +203,44 @@ def test_exact_restore_changes_nothing_unless_it_knows_and_may_delete_the_extra_
     with pytest.raises((ConfigError, NoQuorum), match=r"is degraded|too few replicas|declined"):
         saved.restore(confirm_deletions=confirm)
     assert [client.get(key).value for key in (b"a", b"b", MARKER_KEY)] == [b"new", b"new", None]
+
+
+def test_exact_restore_of_a_tag_changes_only_its_keys_in_all_collections():
+    keys = [b"cart/{anna}", b"order/{anna}#1#", b"cart/{ben}", b"{ben}/{anna}", b"anna"]
+    world = cluster("cp", 1, values=dict.fromkeys(keys, b"good"), placement="tags")
+    saved, client = SavedKeyspace(world), world.client()
+    client.put_many(dict.fromkeys([*keys, b"new/{anna}", b"new/{ben}"], b"later"))
+    saved.restore(tag=b"anna", confirm_deletions=len)
+    expected = dict.fromkeys(keys[:2], b"good") | dict.fromkeys([*keys[2:], b"new/{ben}"], b"later")
+    assert {each.key: each.value for each in client.scan(with_values=True)} == expected
+    assert saved.changes == {"default": (2, 1)}
+
+
+def test_tag_is_restored_without_options_if_only_other_tags_have_keys():
+    world = cluster("cp", 1, values={b"{anna}": b"1", b"{ben}": b"1"})
+    saved, client = SavedKeyspace(world), world.client()
+    client.delete("{anna}")
+    assert saved.restore(tag=b"anna", overwrite=False)["default"].restored == 1
+    with pytest.raises(BadRequest, match="already has keys"):
+        saved.restore(tag=b"ben", overwrite=False)
+
+
+def test_only_the_cp_keys_that_differ_are_counted_and_written():
+    world = cluster("cp", 1, values=dict.fromkeys([b"same", b"changed", b"deleted", b"gained a ttl"], b"1"))
+    client = world.client()
+    client.put_many(dict.fromkeys([b"same ttl", b"longer ttl", b"lost its ttl"], b"1"), ttl_ms=600_000)
+    saved = SavedKeyspace(world)
+    client.put("changed", "2"), client.delete("deleted"), client.put("lost its ttl", "1")
+    client.touch("gained a ttl", 600_000), client.touch("longer ttl", 900_000)
+    revisions = [each.rev for each in client.get_many(["same", "same ttl"])]
+    assert saved.restore(confirm_deletions=len)["default"].restored == 7
+    assert saved.changes == {"default": (5, 0)}
+    assert [each.rev for each in client.get_many(["same", "same ttl"])] == revisions
+    saved.restore(confirm_deletions=len)
+    assert saved.changes == {"default": (0, 0)}
+
+
+def test_exact_restore_counts_every_saved_key_of_an_ap_keyspace():
+    saved = SavedKeyspace(cluster("ap", 1, values={b"a": b"1", b"b": b"1"}))
+    saved.restore(confirm_deletions=len)
+    assert saved.changes == {"default": (2, 0)}

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
+from kvbus.core.topology.features import FEATURES, RESTORED_TAGS
 from tests.sim.support.saved_keyspace import SavedKeyspace
 from tests.sim.support.switches import cluster, switch
 
@@ -143,3 +144,38 @@ def test_repetition_that_writes_nothing_has_only_its_own_key_under_the_placement
     assert client.txn(get=["ben/balance"], id="ben/event").replayed
     with pytest.raises(PossiblyUndone):
         client.txn(get=["anna/balance"], id="anna/event")
+
+
+def tenants(nodes=1):
+    values = {b"%s/{%s}" % (kind, name): b"100" for kind in (b"cart", b"order") for name in (b"anna", b"ben")}
+    world = cluster("cp", nodes, values=values, placement="tags")
+    saved, client = SavedKeyspace(world), world.client()
+    for name in ("anna", "ben"):
+        client.txn(put={f"cart/{{{name}}}": "70"}, id="event")
+    return world, saved, client
+
+
+@pytest.mark.parametrize("repetition", [{"put": {"cart/{%s}": "70"}}, {"get": ["cart/{%s}"]}], ids=["write", "read"])
+def test_restore_of_a_tag_keeps_the_ids_of_other_tags(repetition):
+    def repeat(name):
+        ((kind, keys),) = repetition.items()
+        arguments = {key % name: "70" for key in keys}
+        return client.txn(**{kind: arguments if kind == "put" else [*arguments]}, id="event")
+
+    world, saved, client = tenants()
+    saved.restore(tag=b"anna")
+    world.kill("n1")
+    world.start("n1")
+    world.timeline.run(10)
+    assert repeat("ben").replayed
+    with pytest.raises(PossiblyUndone):
+        repeat("anna")
+
+
+def test_record_has_no_tag_while_a_member_lacks_the_feature(monkeypatch):
+    monkeypatch.delitem(FEATURES, RESTORED_TAGS)
+    world, saved, client = tenants(3)
+    saved.restore(tag=b"anna")
+    assert [each.selection for each in world.topology.state.restores] == [(b"", b"")]
+    assert RESTORED_TAGS not in world.topology.state.features
+    assert client.get("cart/{ben}").value == b"70"

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from kvbus import BadRequest, ConfigError, Conflict, ReadOnly, Unauthorized, UnknownKeyspace, Unsupported
-from kvbus.backup.restore import Restore
+from kvbus.backup.capacity import Capacity
 from kvbus.cli.status.keyspace_sizes import history_size
 from kvbus.cluster import change_requests
 from kvbus.config.data_centres import Sites
@@ -199,7 +199,7 @@ def backups_and_dumps(cluster, client, consumer, monkeypatch):
 def restore_needs_room_for_the_history(cluster, client, consumer, monkeypatch):
     client.put_many(VALUES)
     saved, sizes = SavedKeyspace(cluster.world), []
-    monkeypatch.setattr(Restore, "_check_disks", lambda self, survey, size_bytes, markers: sizes.append(size_bytes))
+    monkeypatch.setattr(Capacity, "check_disks", lambda self: sizes.append(self.size_bytes))
     saved.restore("copy")
     saved.restore()
     assert sizes[1] == sizes[0] != {True: 0, False: 0}

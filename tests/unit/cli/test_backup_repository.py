@@ -227,7 +227,7 @@ def restore(monkeypatch):
         return Survey(partitions=1, replies={}, errors={}, node_ids=(), replicas=1)
 
     async def read_values(self, *arguments):
-        return [value for each in self.manifest.objects for value in self.repository.read_page(each).values]
+        return [value for each in self.manifest.objects for value in self.source.read_page(each).values]
 
     driver, connection = (
         SimpleNamespace(run=survey),

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvbus.backup.restore import _table_bytes
+from kvbus.backup.capacity import _table_bytes
 from kvbus.cli.cluster.disk_room import shortages
 from kvbus.sim.disk import MemoryDisk
 from kvbus.store.disk_reserve import SpaceRequest, space_shortages

@@ -10,10 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 from kvbus import BadRequest, NoQuorum, TypedValue
+from kvbus.backup.capacity import _oversize_bytes
 from kvbus.backup.manifest import Manifest
 from kvbus.backup.page_writer import PageWriter
 from kvbus.backup.procedure import Backup, BackupOptions
-from kvbus.backup.restore import _oversize_bytes
 from kvbus.backup.survey import survey_members
 from kvbus.backup.targets import Target, check_targets, prepare_targets
 from kvbus.cli.data import watch
@@ -152,7 +152,7 @@ def test_backup_restores_into_a_new_typed_keyspace(world, mode, if_absent):
     if if_absent:
         client.add("d/map", "kept")
         expected[b"d/map"] = TypedValue(members=frozenset([b"kept"]))
-    writer = PageWriter(awaitable(client), name, b"d/", if_absent=if_absent, from_typed=True, into_typed=True)
+    writer = PageWriter(awaitable(client), name, if_absent=if_absent, from_typed=True, into_typed=True)
     for page in driver.pages(backup):
         # The restore compares expiry times with the real clock.
         page.expiries_ms[:] = [expiry and 1 << 45 for expiry in page.expiries_ms]
@@ -181,7 +181,7 @@ def test_set_that_merged_beyond_64_kib_can_be_loaded_and_restored(world, tmp_pat
         kvbus("load", tmp_path / f"dump.{suffix}", "--ks", "merged")
         assert client.members("big") == members
     client.delete("big")
-    writer = PageWriter(awaitable(client), "merged", b"", if_absent=False, from_typed=True, into_typed=True)
+    writer = PageWriter(awaitable(client), "merged", if_absent=False, from_typed=True, into_typed=True)
     for page in driver.pages(entry):
         target = Target("merged", "merged", entry)
         assert [_oversize_bytes(target, value, Limits()) for value in page.values] == [0]
