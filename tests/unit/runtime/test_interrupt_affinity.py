@@ -94,10 +94,14 @@ def test_process_avoids_disk_cpus_unless_no_others_remain(
 
 
 def test_permission_error_when_setting_affinity_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    refused = list[set[int]]()
+
     def forbid(process: int, wanted: set[int]) -> None:
+        refused.append(wanted)
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(module, "disk_cpus", lambda folder: {1})
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1}, raising=False)
     monkeypatch.setattr(os, "sched_setaffinity", forbid, raising=False)
     avoid_disk_cpus(".")
+    assert refused == [{0}]
