@@ -42,17 +42,16 @@ class DigestCodec:
     """Encodes and decodes the gossip messages (digests) of one cluster.
 
     The cluster is identified by its name and by ``agreement``, the hash of the settings that all members share.
-    The decoder also accepts ``other_agreements``.
     """
 
-    def __init__(self, cluster: str, agreement: str, *other_agreements: str) -> None:
-        self._marks = [sha256(f"{cluster} {each}".encode()).digest()[:8] for each in (agreement, *other_agreements)]
+    def __init__(self, cluster: str, agreement: str) -> None:
+        self._mark = sha256(f"{cluster} {agreement}".encode()).digest()[:8]
 
     def encode(self, digest: Digest) -> bytes:
         count = len(digest.heartbeats)
         body = b"".join(
             [
-                _HEAD.pack(GOSSIP_VERSION, digest.report is not None, digest.sender, count, self._marks[0]),
+                _HEAD.pack(GOSSIP_VERSION, digest.report is not None, digest.sender, count, self._mark),
                 *(_HEARTBEAT.pack(*heartbeat) for heartbeat in digest.heartbeats),
                 digest.suspected.to_bytes((count + 7) // 8, "little"),
                 b"" if digest.report is None else _REPORT.pack(*digest.report),
@@ -78,7 +77,7 @@ class DigestCodec:
             raise PeerProtocolError(f"a digest of {count} members cannot have {len(frame)} bytes")
         if crc32(frame[:end]) != _CHECKSUM.unpack_from(frame, end)[0]:
             raise PeerProtocolError("a digest is corrupt")
-        if mark not in self._marks:
+        if mark != self._mark:
             raise PeerProtocolError("a digest of another cluster, or of one with other members or keyspaces")
         heartbeats = cast("list[Heartbeat]", list(_HEARTBEAT.iter_unpack(frame[_HEAD.size : middle])))
         suspected = int.from_bytes(frame[middle:report_at], "little")

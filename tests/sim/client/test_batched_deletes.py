@@ -3,22 +3,18 @@
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.errors import UnknownOp
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.wire.client_requests import RequestParser
 
 KEYS = [f"k{number}" for number in range(50)]
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
 @pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize("mode", ["ap", "cp"])
-def test_batch_deletes_exactly_its_keys(monkeypatch, mode, typed, is_old_node):
+def test_batch_deletes_exactly_its_keys(monkeypatch, mode, typed):
     def parse(self, origin, request_id, fields):
         if fields["op"] == "mdelete":
             batches.append(len(fields["keys"]))
-            if is_old_node:
-                raise UnknownOp("mdelete")
         return parse_batch(self, origin, request_id, fields)
 
     batches, parse_batch = [], RequestParser._batch

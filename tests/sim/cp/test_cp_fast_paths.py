@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from kvbus.wire.peer_frames import unpack_head
 from kvbus_modes.cp import frames
 from tests.sim.support.bench import Bench
 from tests.sim.support.single_group import group_at, one_group
@@ -62,17 +61,6 @@ def test_unconfirmed_get_is_rejected_within_its_deadline(deadline_ms: int) -> No
     begun = world.time.now
     assert world.ask(follower, "get", key=b"k", deadline_ms=deadline_ms)["error"]["code"] == "no_quorum"
     assert world.time.now - begun <= deadline_ms / 1000
-
-
-def test_frames_have_the_flags_that_the_oldest_supported_version_tests() -> None:
-    world, (_, follower, _) = one_group()
-    sent: list[bytes] = []
-    world.network.tap = lambda way, messages: sent.extend(messages)
-    world.ask(follower, "put", key=b"k", value=b"new")
-    world.time.run(1)
-    kinds = (frames.HEARTBEATS, frames.HEARTBEAT_ANSWERS, frames.FORWARD)
-    first_flags = {(frame[0], unpack_head(frame).flags & 1) for frame in sent if frame[0] in kinds}
-    assert first_flags == {(kind, 1) for kind in kinds}
 
 
 def test_writes_of_one_tick_share_an_entry_and_each_has_its_own_outcome() -> None:
