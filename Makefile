@@ -20,7 +20,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 MAKEFLAGS += --no-print-directory
 
-.PHONY: help demo test test-data test-nightly test-live test-all test-long lint docs soak mutants mutate bench bench-storage lock clean
+.PHONY: help demo test test-data test-nightly test-live test-all test-long lint twins docs soak mutants mutate bench bench-storage lock clean
 
 help:
 	@echo "make demo           run three local nodes through a node failure and a network partition"
@@ -30,7 +30,8 @@ help:
 	@echo "make test-live      run all tests on real processes, except the slow and long ones"
 	@echo "make test-all       run test-data and test-nightly"
 	@echo "make test-long      run the tests that take minutes each"
-	@echo "make lint           check formatting, lint rules, types and import layers"
+	@echo "make lint           check formatting, lint rules, types, import layers and generated files"
+	@echo "make twins          generate the blocking client's modules from the asyncio ones"
 	@echo "make docs           build the documentation site in build/site"
 	@echo "make soak           simulate clusters under faults with fresh seeds for MINUTES=10"
 	@echo "make mutants        inject bugs and show which test catches each one"
@@ -107,6 +108,10 @@ lint: $(TOOLS)
 	@echo "lint"; $(BIN)/ruff check --quiet .
 	@echo "types: mypy, pyright"; $(BIN)/mypy --no-error-summary & mypy=$$!; $(BIN)/pyright --level error && wait $$mypy
 	@echo "layers"; $(BIN)/lint-imports --no-logo > .venv/layers.txt || { cat .venv/layers.txt; exit 1; }
+	@echo "twins"; $(BIN)/python .ci/twins.py --check
+
+twins: $(TOOLS)
+	@$(BIN)/python .ci/twins.py
 
 docs: $(DOCS_TOOLS)
 	@rm -rf build/docs

@@ -16,20 +16,21 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvbus.client.aio.client import AsyncClient
-    from kvbus.client.aio.collection import AsyncCollection
     from kvbus.client.aio.lock import AsyncLock
-    from kvbus.client.aio.mirror import AsyncMirror
+    from kvbus.client.aio.transaction import AsyncTransaction
     from kvbus.client.api.feed import ChangeBatch
     from kvbus.client.api.lease import lock_value
-    from kvbus.client.api.transactions import AsyncTransaction, Transaction
     from kvbus.client.collection.keys import Key
     from kvbus.client.collection.view import Entry, Item, ItemChange, Page
     from kvbus.client.failures import InvalidValue, LockLost, LockTimeout, Siblings, Unreachable
+    from kvbus.client.layers.collection import AsyncCollection
+    from kvbus.client.layers.mirror import AsyncMirror
     from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.collection import Collection
     from kvbus.client.sync.lock import Lock
     from kvbus.client.sync.mirror import Mirror
+    from kvbus.client.sync.transaction import Transaction
     from kvbus.core.typed.values import TypedValue
 
 __all__ = [
@@ -67,14 +68,14 @@ __all__ = [
 _MODULES = {
     "AsyncClient": "kvbus.client.aio.client",
     "Client": "kvbus.client.sync.client",
-    "AsyncCollection": "kvbus.client.aio.collection",
+    "AsyncCollection": "kvbus.client.layers.collection",
     "Collection": "kvbus.client.sync.collection",
     "ChangeBatch": "kvbus.client.api.feed",
     "Entry": "kvbus.client.collection.view",
     "Item": "kvbus.client.collection.view",
     "ItemChange": "kvbus.client.collection.view",
     "Key": "kvbus.client.collection.keys",
-    "AsyncMirror": "kvbus.client.aio.mirror",
+    "AsyncMirror": "kvbus.client.layers.mirror",
     "Mirror": "kvbus.client.sync.mirror",
     "Page": "kvbus.client.collection.view",
     "InvalidValue": "kvbus.client.failures",
@@ -87,8 +88,8 @@ _MODULES = {
     "PutReply": "kvbus.client.replies",
     "ScanEntry": "kvbus.client.replies",
     "Siblings": "kvbus.client.failures",
-    "AsyncTransaction": "kvbus.client.api.transactions",
-    "Transaction": "kvbus.client.api.transactions",
+    "AsyncTransaction": "kvbus.client.aio.transaction",
+    "Transaction": "kvbus.client.sync.transaction",
     "TxnConflict": "kvbus.client.replies",
     "TxnReply": "kvbus.client.replies",
     "TypedValue": "kvbus.core.typed.values",

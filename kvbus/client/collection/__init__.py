@@ -1,1 +1,1 @@
-"""The keys, values and pages of collections, which both clients share."""
+"""The keys, values and options of collections. Unlike the layers, these modules perform no I/O."""

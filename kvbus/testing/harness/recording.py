@@ -7,7 +7,7 @@ from typing import Any, Self, Unpack, cast
 from kvbus.client.api.options import CasOptions, ReadOptions, WriteOptions
 from kvbus.client.api.requests import Text
 from kvbus.client.replies import GetReply, PutReply
-from kvbus.client.sync.operations import BlockingOperations
+from kvbus.client.sync.operations import Operations
 from kvbus.errors import ClientError
 from kvbus.testing.history import Kind, Outcome
 from kvbus.testing.recorder import Recorder
@@ -34,7 +34,7 @@ class RecordingClient:
 
     def __init__(
         self,
-        client: BlockingOperations,
+        client: Operations,
         recorder: Recorder,
         clock: Callable[[], float],
         number: int,

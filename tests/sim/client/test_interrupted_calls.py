@@ -5,7 +5,7 @@ Each seed interrupts every kind of call at random moments. The oracle is the sam
 
 import asyncio
 from contextlib import contextmanager, suppress
-from inspect import iscoroutinefunction
+from inspect import getmembers, iscoroutinefunction
 from random import Random
 from typing import Annotated
 
@@ -185,14 +185,14 @@ async def interrupted_steps(cluster, rng, iterator):
 
 
 def test_every_method_of_the_client_is_covered():
-    methods = {name for name in vars(AsyncClient) if callable(getattr(AsyncClient, name)) and name[0] != "_"}
+    methods = {name for name in dir(AsyncClient) if callable(getattr(AsyncClient, name)) and name[0] != "_"}
     assert methods - {*ASYNC_CALLS, *SHARED_CALLS, *LISTINGS} == {"from_url", "close"}
 
 
 @pytest.mark.parametrize("owner", [AsyncClient, AsyncCollection])
 def test_every_awaitable_method_is_a_coroutine_function(owner):
     """Frameworks such as Starlette call any other function in a thread, in which it finds no event loop."""
-    methods = {name: each for name, each in vars(owner).items() if callable(each) and name[0] != "_"}
+    methods = {name: each for name, each in getmembers(owner, callable) if name[0] != "_" and name != "from_url"}
     unmarked = {name for name, each in methods.items() if not iscoroutinefunction(each)}
     iterators = {"scan", "items", "keys", "watch", "changes"}
     assert unmarked - iterators <= {"collection", "lock", "semaphore", "mirror", "hash_tag", "within"}

@@ -2,7 +2,8 @@
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import NO_OPTIONS, RequestParams
-from kvbus.client.api.scan import Entries, Scan
+from kvbus.client.api.scan import Scan
+from kvbus.client.sync.entries import Entries
 
 
 def test_scan_exposes_the_requested_receipt() -> None:

@@ -1,19 +1,26 @@
-"""The mirror of the asyncio client. A background task keeps it current."""
+"""Mirrors: local copies of a collection, which a watch keeps current in the background."""
 
-import asyncio
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from contextvars import Context
 from typing import Self
 
+from kvbus.client.aio.background import current_clock, follow_in_background
 from kvbus.client.aio.watch import AsyncChanges
 from kvbus.client.collection.mirror import MirrorState
 from kvbus.client.collection.view import ChangeDecoder
 
 
 class AsyncMirror[T](MirrorState[T]):
-    """A :class:`Mirror` for ``async with``. :meth:`AsyncCollection.mirror` creates it."""
+    """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
+
+    Reading it sends no request, and decodes the value again, so the caller may change the result. While a partition is
+    unavailable, its keys keep their last state and ``age_ms`` grows. A key raises ``InvalidValue`` or ``Siblings`` as
+    the collection's ``get`` would, and so do ``items``, ``values`` and ``copy``. If the mirror's watch stops for good,
+    as after a keyspace was dropped, every read raises ``RuntimeError``.
+
+    With asyncio, use ``async with``.
+    """
 
     def __init__(self, watch: Callable[[], AsyncChanges], decode: ChangeDecoder[T]) -> None:
         super().__init__(decode)
@@ -21,7 +28,7 @@ class AsyncMirror[T](MirrorState[T]):
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
-        self._reset(asyncio.get_running_loop().time)
+        self._reset(current_clock())
         async with AsyncExitStack() as cleanup:
             changes = await cleanup.enter_async_context(self._open_watch())
             self._attach(changes.state)
@@ -30,9 +37,7 @@ class AsyncMirror[T](MirrorState[T]):
                     break
             else:
                 raise RuntimeError("the client is closed; open a new one")
-            # The task outlives the caller's request, so it must not inherit its context, such as its trace.
-            follower = asyncio.create_task(self._follow(changes), name="kvbus-mirror", context=Context())
-            cleanup.callback(follower.cancel)
+            cleanup.callback(follow_in_background(self._follow, changes))
             self._process, self._cleanup = os.getpid(), cleanup.pop_all()
         return self
 

@@ -1,0 +1,136 @@
+"""The methods through which a client offers its layers."""
+
+from collections.abc import Callable
+from typing import Any, overload
+
+from kvbus.client.aio.lock import AsyncLock, AsyncSemaphore
+from kvbus.client.aio.operations import AsyncOperations
+from kvbus.client.api.lease import lock_settings, with_permits
+from kvbus.client.api.procedures import Caller
+from kvbus.client.api.requests import Text
+from kvbus.client.collection.registry import Registry
+from kvbus.client.collection.view import View
+from kvbus.client.layers.collection import AsyncCollection
+
+
+class AsyncLayeredClient(AsyncOperations):
+    """The base class of the clients, which adds the layers to the basic calls."""
+
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self._collection_registry = Registry()
+
+    @overload
+    def collection[T](
+        self,
+        prefix: str,
+        value_type: type[T],
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[T]], T] | None = None,
+        exact: bool = True,
+        owns_prefix: bool = False,
+    ) -> AsyncCollection[T]: ...
+
+    @overload
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
+        owns_prefix: bool = False,
+    ) -> AsyncCollection[Any]: ...
+
+    def collection(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        keyspace: str | None = None,
+        hash_tag: bool = False,
+        merge: Callable[[list[Any]], Any] | None = None,
+        exact: bool = True,
+        owns_prefix: bool = False,
+    ) -> AsyncCollection[Any]:
+        """Return a typed view of the keys under ``prefix``, whose values are stored as JSON.
+
+        Args:
+            prefix: The prefix of all keys, such as ``"device/"``. It must end with a separator, and must not nest with
+                another collection's prefix, as ``"device/log/"`` would.
+            value_type: A pydantic model, a dataclass, or a type such as ``list[str]``. The default accepts any JSON.
+            keyspace: The keyspace to use instead of the client's default.
+            hash_tag: Whether the first part of a key is its hash tag. With the placement ``tags``, the keys with the
+                same first part are then sorted, and one transaction can use them.
+            merge: A function that combines concurrent values in an AP keyspace. Without it, they raise ``Siblings``,
+                and ``modify`` refuses a keyspace that keeps siblings.
+            exact: Whether a write raises ``InvalidValue`` unless the value reads back equal.
+            owns_prefix: Whether the collection may include the keys of others. ``order`` then also lists and clears the
+                keys of ``order_lines``, and ``order/`` those of ``order/archive/``. ``hash_tag`` does not need it.
+
+        Raises:
+            ValueError: The prefix does not end with a separator, or nests with that of another of the client's
+                collections in the keyspace.
+            ConfigError: The type needs pydantic, which is not installed.
+        """
+        view = View(
+            self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
+        )
+        return AsyncCollection(self, view)
+
+    def lock(
+        self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
+    ) -> AsyncLock:
+        """Create a distributed lock that renews itself (CP keyspaces only). ``with`` acquires and releases it.
+
+        Args:
+            name: The lock's key. A ``str`` is encoded as UTF-8.
+            ttl_ms: The time in milliseconds after which the lock expires if its holder stops renewing it.
+            timeout_ms: The longest wait for the lock in milliseconds. None waits indefinitely, and 0 tries once.
+            value: A value that others can read with :func:`kvbus.lock_value`, such as the address of a leader.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            The lock, which is not acquired yet.
+
+        With asyncio, use ``async with``.
+        """
+        self._require_locks()
+        settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
+        return AsyncLock(self._caller, settings, self._perform)
+
+    def semaphore(
+        self,
+        name: Text,
+        size: int,
+        *,
+        ttl_ms: int,
+        timeout_ms: int | None = None,
+        value: Text = b"",
+        keyspace: str | None = None,
+    ) -> AsyncLock:
+        """Create a :class:`kvbus.AsyncLock` that up to ``size`` holders can have at once (CP keyspaces only).
+
+        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Threads can share the semaphore: each
+        ``with`` statement takes a permit and returns it. The waiters of one client are served in order of arrival.
+
+        Args:
+            name: The semaphore's name. A ``str`` is encoded as UTF-8.
+            size: The number of permits, at most 1024. All users of the semaphore must pass the same size.
+            ttl_ms: The time in milliseconds after which a permit expires if its holder stops renewing it.
+            timeout_ms: The longest wait for a permit in milliseconds. None waits indefinitely, and 0 tries once.
+            value: A value that others can read with :func:`kvbus.lock_value`.
+            keyspace: The keyspace to use instead of the client's default.
+
+        Returns:
+            The semaphore, which holds no permit yet.
+
+        With asyncio, use ``async with``. Tasks can share the semaphore.
+        """
+        self._require_locks()
+        settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
+        return AsyncSemaphore(self._caller, with_permits(settings, size), self._perform)
