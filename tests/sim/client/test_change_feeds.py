@@ -14,6 +14,7 @@ from kvbus import BadRequest, ChangeBatch, Client, HistoryLost, InvalidValue, It
 from kvbus.cli.status.command import _draw_keyspaces, status_report
 from kvbus.client.api.feed import ChangeFeed
 from kvbus.client.machine.watches import Watches
+from kvbus.node.watch import feed, handler
 from kvbus.runtime.metrics import _keyspace_metrics
 from kvbus.wire import request_options
 from tests.feed_guide import ADD_KEYSPACE, PROGRAM
@@ -34,6 +35,10 @@ def single():
 
 def next_changes(batches):
     return next(batch for batch in islice(batches, 20) if batch.changes)
+
+
+def time_ms(cluster):
+    return cluster.world.processes["n1"].clock.wall_ms()
 
 
 def test_feed_starts_at_the_present_and_resumes_after_its_cursor(kvbus_cluster):
@@ -81,6 +86,18 @@ def test_invalid_value_stops_a_collections_feed_unless_it_is_skipped(single):
     with pytest.raises(InvalidValue):
         next(batches)
     assert next_changes(numbers.changes(after=cursor, on_invalid="skip")).changes == [ItemChange("good", 1)]
+
+
+def test_skipped_values_do_not_look_like_the_end_of_a_backlog(single):
+    client = single.client()
+    numbers = client.collection("{a}", int)
+    cursor = next(numbers.changes()).cursor
+    for part in range(4):
+        client.put_many({f"{{a}}{part}-{number}": bytes(10_000) for number in range(60)})
+    numbers.put("good", 1)
+    (change,) = next(numbers.changes(after=cursor, on_invalid="skip")).changes
+    assert (change, change.rev) == (("good", 1), client.get("{a}good").rev)
+    assert change.time_ms == pytest.approx(time_ms(single), abs=1000)
 
 
 def test_wrong_cursors_and_keyspaces_get_clear_errors(kvbus_cluster, single):
@@ -203,8 +220,75 @@ def test_busy_group_does_not_starve_another(single, busy, quiet):
     for _ in range(pages):
         client.put(busy, bytes(600_000))
     client.put(quiet, bytes(600_000))
-    order = [change.key for (change,) in consumer.batches()]
-    assert order.index(quiet) < pages == order.count(busy)
+    order = [change.key for batch in consumer.batches() for change in batch]
+    assert order.index(quiet) < pages // 2 < pages == order.count(busy)
+
+
+def test_largest_value_does_not_wait_for_an_empty_page(single):
+    client, values = single.client(), {f"{{{number}}}": b"" for number in range(40)}
+    client.admin("keyspace", {"name": "default", "value_bytes": 1 << 20})
+    for _ in range(4):
+        cursor = Consumer(single).cursor
+        client.put_many(values)
+        client.put("large", bytes(1 << 20))
+        with client.changes(after=cursor) as batches:
+            assert b"large" in [change.key for change in next(batches).changes]
+
+
+def test_batch_is_empty_only_after_the_backlog_of_every_node(kvbus_cluster):
+    client, consumer = kvbus_cluster.client(), Consumer(kvbus_cluster, "user/")
+    for part in range(4):
+        client.put_many({f"{{a}}{part}/{number}": bytes(10_000) for number in range(60)})
+    client.put("user/{a}", "1")
+    with client.changes("user/", consumer.cursor) as batches:
+        assert [[change.key for change in batch.changes] for batch in islice(batches, 2)] == [[b"user/{a}"], []]
+
+
+def test_results_of_transactions_are_omitted_unless_the_prefix_asks_for_them(single):
+    everything, internal = Consumer(single), Consumer(single, "\0")
+    single.client().transact(lambda t: t.put("{a}", "1") or 1, id="request", result_type=int)
+    assert (everything.read(), internal.read()) == ([(b"{a}", b"1")], [(b"\0kvbus-result/{a}/request", b"1")])
+
+
+def test_change_has_its_time_outside_the_tuple(single):
+    client = single.client()
+    with client.changes() as batches:
+        single.sleep(5)
+        client.put("key", "1")
+        (change,) = next_changes(batches).changes
+    assert change.time_ms == pytest.approx(time_ms(single), abs=100)
+    assert change == (b"key", [b"1"], change.ctx, change.rev)
+
+
+def woken_feeds(cluster, count):
+    """Return the replies to ``count`` waiting requests after one put of 300 kB."""
+    client, replies = cluster.client(), []
+    client.admin("keyspace", {"name": "default", "value_bytes": 1 << 20})
+    Consumer(cluster)
+    reader = cluster.world.open_plain_client("n1")
+    cluster.sleep(1)
+    for _ in range(count):
+        reader.ask({"op": "watch", "placement": "tags", "after": [], "deadline_ms": 5000}, replies.append, patience=5)
+    cluster.sleep(1)
+    client.put("key", bytes(300_000))
+    cluster.sleep(2)
+    return replies
+
+
+def test_feeds_share_a_budget_in_each_step_and_all_get_their_turn(single, monkeypatch):
+    def step(watches, tick, is_stopping, out, original=handler.WatchHandler.step):
+        original(watches, tick, is_stopping, out)
+        step_bytes.append(sum(len(value) for call in out.replies for value in (call.fields or {}).get("values", ())))
+
+    step_bytes = []
+    monkeypatch.setattr(handler.WatchHandler, "step", step)
+    assert [reply["keys"] for reply in woken_feeds(single, 40)] == [[b"key"]] * 40
+    assert feed._STEP_BYTES <= max(step_bytes) < feed._STEP_BYTES + 300_000
+
+
+def test_feed_whose_turn_comes_too_late_is_refused(single, monkeypatch):
+    monkeypatch.setattr(handler, "_OVERDUE_SECONDS", -10)
+    assert {reply["ok"] or refusal(reply)[0] for reply in woken_feeds(single, 2)} == {True, "overloaded"}
 
 
 def test_size_stops_growing_after_the_retention(single):
@@ -243,7 +327,9 @@ def test_command_prints_one_line_per_batch(single, monkeypatch):
     first = json.loads(kvbus("changes", "k"))
     revs = [single.client().put("key", "value").rev, single.client().delete("key").rev]
     single.sleep(1)
-    assert (first["changes"], json.loads(kvbus("changes", "k", "--after", first["cursor"]))["changes"]) == (
+    rows = json.loads(kvbus("changes", "k", "--after", first["cursor"]))["changes"]
+    assert [row.pop("time_ms") for row in rows] == [pytest.approx(time_ms(single) - 1000, abs=900)] * 2
+    assert (first["changes"], rows) == (
         [],
         [{"key": "key", "value": "value", "rev": revs[0]}, {"key": "key", "value": None, "rev": revs[1]}],
     )

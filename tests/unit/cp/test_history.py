@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
+from kvbus.core.history import HistoryPage
 from kvbus.core.history_positions import is_anchored
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
@@ -66,13 +67,12 @@ class Leader:
 
     def read(self, position=None):
         """Return the keys after a position, and the next position."""
-        positions = {GROUP: position}
-        return self.histories.read(KEYSPACE, positions, b"").keys, positions[GROUP]
+        positions, page = {GROUP: position}, HistoryPage(1 << 20)
+        self.histories.read(KEYSPACE, positions, b"", page)
+        return page.keys, positions[GROUP]
 
     def keys(self):
-        return self.histories.read(
-            KEYSPACE, {GROUP: self.marker().floor << 20 | self.marker().started_ms % (1 << 20)}, b""
-        ).keys
+        return self.read(self.marker().floor << 20 | self.marker().started_ms % (1 << 20))[0]
 
 
 def recording():
@@ -185,7 +185,7 @@ def test_history_key_in_an_unapplied_entry_is_not_taken_for_a_receipt():
 @pytest.mark.parametrize(("tag_offset", "cause"), [(0, "replaced"), (1, "restarted")])
 def test_position_beyond_the_log_is_lost_only_after_a_later_heartbeat_round(tag_offset, cause):
     def read():
-        leader.histories.read(KEYSPACE, {GROUP: position}, b"")
+        leader.read(position)
 
     def acknowledge_round():
         leader.replica.hear(1, HeartbeatResponse(leader.term, leader.group.leader_state.round))
