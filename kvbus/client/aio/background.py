@@ -1,4 +1,4 @@
-"""The task in which a mirror follows its watch, and the clock of that task."""
+"""The functions through which the layers use tasks. :mod:`kvbus.client.sync.background` has them for threads."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -11,6 +11,14 @@ from kvbus.client.aio.watch import AsyncChanges
 def current_clock() -> Callable[[], float]:
     """Return the clock of the running event loop, which is virtual in a simulated cluster."""
     return asyncio.get_running_loop().time
+
+
+def current_holder() -> object:
+    """Return the caller's task, or None in another thread, which may read the state of a semaphore."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
 
 
 def follow_in_background(

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, overload
 
-from kvbus.client.aio.lock import AsyncLock, AsyncSemaphore
+from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.aio.operations import AsyncOperations
 from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.procedures import Caller
@@ -11,6 +11,7 @@ from kvbus.client.api.requests import Text
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
 from kvbus.client.layers.collection import AsyncCollection
+from kvbus.client.layers.semaphore import AsyncSemaphore
 
 
 class AsyncLayeredClient(AsyncOperations):

@@ -1,8 +1,8 @@
-"""The thread in which a mirror follows its watch, and the clock of that thread."""
+"""The functions through which the layers use threads. :mod:`kvbus.client.aio.background` has them for tasks."""
 
 from collections.abc import Callable
 from functools import partial
-from threading import Thread
+from threading import Thread, get_ident
 from time import monotonic
 
 from kvbus.client.sync.watch import Changes
@@ -10,6 +10,10 @@ from kvbus.client.sync.watch import Changes
 
 def current_clock() -> Callable[[], float]:
     return monotonic
+
+
+def current_holder() -> object:
+    return get_ident()
 
 
 def follow_in_background(follow: Callable[[Changes], None], changes: Changes) -> Callable[[], object]:

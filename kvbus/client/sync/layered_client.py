@@ -10,8 +10,9 @@ from kvbus.client.api.requests import Text
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
 from kvbus.client.sync.collection import Collection
-from kvbus.client.sync.lock import Lock, Semaphore
+from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import Operations
+from kvbus.client.sync.semaphore import Semaphore
 
 
 class LayeredClient(Operations):
