@@ -1,4 +1,4 @@
-"""The errors for operations that received no reply."""
+"""The rule of half a deadline, and the errors for operations that received no reply."""
 
 from kvbus.client.api.operation import Operation
 from kvbus.client.failures import ClientOverloaded, Unreachable
@@ -11,7 +11,11 @@ _RETRY_AFTER_MS = 100
 
 
 def is_past_halfway(operation: Operation, now: float) -> bool:
-    """Return whether an operation has used half of its deadline. Until then, no queue of the client refuses it."""
+    """Return whether an operation has used half of its deadline.
+
+    A write that is sent late may time out, which leaves its outcome unknown. Until this point, no queue of the client
+    refuses an operation. After it, the client stops delaying the operation for a better node or for an overload to end.
+    """
     return operation.deadline - operation.params.deadline_ms / 2000 <= now
 
 
