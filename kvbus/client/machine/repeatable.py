@@ -19,6 +19,7 @@ from kvbus.client.api import failover, requests
 from kvbus.client.api.failover import FIRST_ATTEMPT_SECONDS, ID_BYTES, Schedule, is_unknown
 from kvbus.client.api.operation import Operation
 from kvbus.client.api.options import RequestParams
+from kvbus.client.api.procedures import Procedure
 from kvbus.client.failures import rejected_field
 from kvbus.client.machine.hedging import Request
 from kvbus.client.machine.watches import WatchRequest
@@ -28,7 +29,7 @@ from kvbus.core.operations import KIND_OF, WRITES
 from kvbus.core.transaction import TXN
 from kvbus.errors import BadRequest, ClientError, Conflict, TooLarge, UnknownOp, Unsupported, WrongType
 
-Steps = failover.Steps[Request, Outcome]
+type Steps[T = Outcome] = Procedure[T, failover.Step[Request]]
 Fields = dict[str, Any]
 
 _REFUSALS = (BadRequest, TooLarge, UnknownOp, Unsupported)
@@ -97,7 +98,7 @@ class RepeatedCall:
         if isinstance(outcome, Unsupported) and rejected_field(outcome) == "once":
             self.has_found_ap = True
         if outcome is None or isinstance(outcome, _REFUSALS):
-            outcome = yield self._copy(fields, inf)
+            (outcome,) = yield [self._copy(fields, inf)]
         return cast("Outcome", outcome)
 
     def _write(self) -> Steps:
@@ -128,7 +129,7 @@ class RepeatedCall:
         )
         return TxnReply(outcome.rev, []) if isinstance(outcome, TxnReply) and not is_callers_id else outcome
 
-    def _read_and_commit(self) -> failover.Steps[Request, Outcome | None]:
+    def _read_and_commit(self) -> Steps[Outcome | None]:
         """Split a transaction that reads and writes, because a second copy no longer finds the earlier values."""
         conditions: dict[bytes, int] = dict(self._fields.get("expect", ()))
         reads: Fields = {name: self._fields[name] for name in ("expect", "get") if name in self._fields}
@@ -156,7 +157,7 @@ class RepeatedCall:
                 return outcome
         return None
 
-    def _touch(self) -> failover.Steps[Request, Outcome | None]:
+    def _touch(self) -> Steps[Outcome | None]:
         if "rev" in self._fields:
             return (yield from self._touch_revision(self._fields["rev"]))
         for _ in range(_MAX_ROUNDS):

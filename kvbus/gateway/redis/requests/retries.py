@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvbus.client.api import failover
-from kvbus.client.api.failover import TEMPORARY, Schedule, Steps, combined
-from kvbus.client.api.procedures import Pause
+from kvbus.client.api.failover import TEMPORARY, Schedule, Step, combined
+from kvbus.client.api.procedures import Pause, Procedure
 from kvbus.errors import ClientError, QuotaExceeded, TooLarge, Unauthorized, WrongType
 from kvbus.gateway.clock import Clock
 from kvbus.gateway.redis.replies import RedisError, wrong_type
@@ -39,19 +39,23 @@ async def retry[T](clock: Clock, send: Callable[[int], Awaitable[T]], deadline: 
     return result
 
 
-async def perform[T](steps: Steps[Awaitable[object], T | ClientError]) -> T:
+async def perform[T](steps: Procedure[T | ClientError, Step[Awaitable[object]]]) -> T:
     """Await the attempts and pauses of a function in :mod:`kvbus.client.api.failover`, and raise its error."""
-    outcome: object = None
+    outcomes: list[object] | None = None
     while True:
         try:
-            step = steps.send(outcome)
+            step = steps.send(outcomes)
         except StopIteration as end:
             result: T | ClientError = end.value
             break
+        if isinstance(step, Pause):
+            await asyncio.sleep(step.seconds)
+            outcomes = None
+            continue
         try:
-            outcome = await (asyncio.sleep(step.seconds) if isinstance(step, Pause) else step)
+            outcomes = [await step[0]]
         except ClientError as error:
-            outcome = error.as_answer()
+            outcomes = [error.as_answer()]
     if isinstance(result, ClientError):
         raise result
     return result
