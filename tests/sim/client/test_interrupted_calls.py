@@ -347,6 +347,22 @@ async def test_blocking_watch_continues_after_siblings(kvbus_cluster):
             assert next(change for change in changes if change.key) == ("a", 3)
 
 
+@pytest.mark.asyncio
+async def test_watch_skips_no_change_when_merge_raises(kvbus_cluster):
+    def merge(values):
+        if failures:
+            raise failures.pop()
+        return max(values)
+
+    failures = [ZeroDivisionError]
+    async with kvbus_cluster.async_client(keyspace="siblings") as client:
+        await client.put_many([("n/a", value, b"") for value in "12"])
+        async with client.collection("n/", int, merge=merge).watch() as changes:
+            with pytest.raises(ZeroDivisionError):
+                await anext(changes)
+            assert (await anext(changes))[:2] == ("a", 2)
+
+
 def test_listing_that_is_not_sorted_keeps_raising(kvbus_cluster):
     with kvbus_cluster.client(keyspace="typed") as client:
         orders = client.collection("order/", int, hash_tag=True)
