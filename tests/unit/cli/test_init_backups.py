@@ -1,8 +1,9 @@
-"""``kvbus init --backup-to`` writes a systemd timer or a Kubernetes CronJob."""
+"""``kvbus init --backup-to`` writes a systemd timer or a Kubernetes CronJob, and the follower beside it."""
 
 import os
 import shlex
 import subprocess
+from functools import partial
 from shutil import rmtree, which
 
 import pytest
@@ -15,8 +16,8 @@ from tests.unit.cli.invocation import THREE, files, init, run
 BUCKET, ODD_PATH = "s3://backups/kv", "/mnt/50% of $(HOME) ${USER}/é"
 
 
-def settings(machine, name):
-    lines = (machine / "kvbus-backup.service").read_text(encoding="utf-8").splitlines()
+def settings(machine, name, unit="kvbus-backup.service"):
+    lines = (machine / unit).read_text(encoding="utf-8").splitlines()
     return [line.removeprefix(f"{name}=") for line in lines if line.startswith(f"{name}=")]
 
 
@@ -45,6 +46,18 @@ def test_an_insecure_cluster_backs_up_to_a_directory_without_credentials(tmp_pat
         settings(home, "ReadWritePaths") == settings(home, "RequiresMountsFor") == ['"/mnt/50%% of $(HOME) ${USER}/é"']
     )
     assert list(home.glob("backup.*")) == []
+
+
+@pytest.mark.parametrize("location", [BUCKET, "/backups"])
+def test_the_follower_shares_the_settings_of_the_nightly_job_and_always_restarts(tmp_path, location):
+    output = init(tmp_path, THREE, "--backup-to", location)
+    home = tmp_path / "n1"
+    follower = partial(settings, home, unit="kvbus-archive.service")
+    assert shlex.split(*follower("ExecStart")) == ["/opt/kvbus/bin/kvbus", "backup", location, "--follow"]
+    for name in ("User", "Environment", "EnvironmentFile", "ReadWritePaths", "RequiresMountsFor"):
+        assert follower(name) == settings(home, name)
+    assert (follower("Restart"), follower("StartLimitIntervalSec")) == (["always"], ["0"])
+    assert "systemctl enable --now /etc/kvbus/kvbus-archive.service\n" in output
 
 
 def test_an_existing_cluster_gets_only_one_schedule(tmp_path):
@@ -117,14 +130,15 @@ def test_a_schedule_needs_a_cluster(tmp_path):
 
 
 @pytest.mark.parametrize("location", [BUCKET, ODD_PATH])
-def test_systemd_accepts_the_timer_and_the_service(tmp_path, location):
+def test_systemd_accepts_the_timer_and_the_services(tmp_path, location):
     if which("systemd-analyze") is None:
         pytest.skip("there is no systemd-analyze: install it (Debian: systemd)")
     init(tmp_path, "a=fd00::1", "--backup-to", location)
-    service, timer = sorted((tmp_path / "a").glob("kvbus-backup.*"))
-    # systemd-analyze requires the executable to exist.
-    service.write_bytes(service.read_bytes().replace(b"/opt/kvbus/bin/kvbus", b"/bin/true"))
-    done = run_program("systemd-analyze", "verify", service, timer)
+    *services, timer = sorted((tmp_path / "a").glob("kvbus-*"))
+    for service in services:
+        # systemd-analyze requires the executable to exist.
+        service.write_bytes(service.read_bytes().replace(b"/opt/kvbus/bin/kvbus", b"/bin/true"))
+    done = run_program("systemd-analyze", "verify", *services, timer)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
@@ -139,6 +153,15 @@ def cron_job(folder, location):
 def test_the_cron_job_matches_the_kubernetes_schemas(tmp_path, location):
     for each in cron_job(tmp_path, location)[0]:
         validator().validate(each, VERSIONS[0], strict=True)
+
+
+@pytest.mark.parametrize("location", [BUCKET, ODD_PATH])
+def test_the_follower_is_one_restarting_pod_like_that_of_the_cron_job(tmp_path, location):
+    _, pod = cron_job(tmp_path, location)
+    deployment = YAML(typ="safe").load(tmp_path / "kubernetes" / "archive.yaml")
+    validator().validate(deployment, VERSIONS[0], strict=True)
+    pod["restartPolicy"], pod["containers"][0]["args"][-1] = "Always", "--follow"
+    assert (deployment["spec"]["replicas"], deployment["spec"]["template"]["spec"]) == (1, pod)
 
 
 def test_the_cron_job_runs_a_backup_with_the_variables_of_its_secret(tmp_path):

@@ -1,11 +1,17 @@
-"""The files that schedule backups: a systemd timer for one machine or a Kubernetes CronJob, and a Prometheus rule."""
+"""The files that schedule backups and archive changes, for systemd or for Kubernetes, and a Prometheus rule.
+
+Keyspaces usually get their histories after the deployment. The follower, which archives changes, is therefore always
+set up beside the nightly job, and it waits until a keyspace has a history.
+"""
 
 import json
 from dataclasses import dataclass
+from functools import partial
 from importlib.resources import files
 from pathlib import Path, PurePosixPath
 from posixpath import normpath
 from string import Template
+from textwrap import indent
 
 from kvbus.backup.stores import is_bucket
 from kvbus.cli.cluster.init.machines import CONFIG_DIR, DATA_DIR
@@ -22,6 +28,8 @@ from kvbus.system.paths import exists, glob, is_dir, is_file
 
 SERVICE_FILE, TIMER_FILE, ENVIRONMENT_FILE = "kvbus-backup.service", "kvbus-backup.timer", "backup.env"
 CRON_JOB_FILE = "backup.yaml"
+FOLLOWER_SERVICE_FILE, FOLLOWER_DEPLOYMENT_FILE = "kvbus-archive.service", "archive.yaml"
+_POD_FILE = "backup-pod.yaml"
 KEY_FILE = "backup.key"
 _RULE_FILE = "backups.yml"
 _KUBERNETES_CLUSTER = "kvbus"
@@ -66,8 +74,8 @@ def check_unscheduled(folder: Path) -> None:
     """Raise ``ConfigError`` if a machine in ``folder`` has a backup timer."""
     for timer in glob(folder, f"*/{TIMER_FILE}"):
         raise ConfigError(
-            f"{timer} already schedules backups; omit --backup-to, and edit {timer.with_name(SERVICE_FILE)} to change "
-            "their location"
+            f"{timer} already schedules backups; omit --backup-to, and edit {SERVICE_FILE} and "
+            f"{FOLLOWER_SERVICE_FILE} beside it to change their location"
         )
 
 
@@ -80,7 +88,7 @@ def admin_key(folder: Path) -> Path:
 
 
 def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> Path:
-    """Add the timer and its service to the directory of a machine, or of the first one. Return that directory.
+    """Add the timer, its service and the follower to the directory of a machine, or of the first one, and return it.
 
     Raises:
         ConfigError: ``folder`` has no machine, or one of the files exists, or the credentials are missing.
@@ -105,7 +113,8 @@ def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> 
         else:
             settings.append(f"ReadWritePaths={quoted}")
         mounts = "" if location.is_bucket else f"RequiresMountsFor={quoted}\n"
-        _render(staged / SERVICE_FILE, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
+        for name in (SERVICE_FILE, FOLLOWER_SERVICE_FILE):
+            _render(staged / name, location=quoted.replace("$", "$$"), mounts=mounts, settings="\n".join(settings))
         _render(staged / TIMER_FILE)
         check_absent(machine_folder, [path.name for path in staged.iterdir()])
         if location.is_bucket:
@@ -114,15 +123,17 @@ def write_timer(folder: Path, machine: str | None, location: BackupLocation) -> 
 
 
 def write_cron_job(folder: Path, location: BackupLocation) -> None:
-    """Add the CronJob to the directory of the Kubernetes manifests."""
+    """Add the CronJob and the follower's Deployment to the directory of the Kubernetes manifests."""
     quoted = json.dumps(location.text, ensure_ascii=False)
     if location.is_bucket:
         container, volume = "envFrom: [{ secretRef: { name: kvbus-backup } }]", ""
     else:
         container = f"  - {{ name: backups, mountPath: {quoted} }}"
-        volume = "            - { name: backups, persistentVolumeClaim: { claimName: kvbus-backup } }"
+        volume = "  - { name: backups, persistentVolumeClaim: { claimName: kvbus-backup } }"
     # Kubernetes expands $(NAME) in arguments, and reduces $$ to $.
-    _render(folder / CRON_JOB_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
+    pod = partial(_filled, _POD_FILE, location=quoted.replace("$", "$$"), container=container, volume=volume)
+    _render(folder / CRON_JOB_FILE, pod=indent(pod(option="--keep=7", restart_policy="Never"), " " * 10))
+    _render(folder / FOLLOWER_DEPLOYMENT_FILE, pod=indent(pod(option="--follow", restart_policy="Always"), " " * 6))
 
 
 def write_backup_rule(folder: Path) -> Path | None:
@@ -144,5 +155,9 @@ def write_backup_rule(folder: Path) -> Path | None:
 
 
 def _render(path: Path, **values: str) -> None:
-    template = files("kvbus.cli.cluster.init").joinpath(path.name).read_text(encoding="utf-8")
-    write_durably(path, f"{Template(template).substitute(values).rstrip()}\n".encode())
+    write_durably(path, f"{_filled(path.name, **values)}\n".encode())
+
+
+def _filled(template_name: str, **values: str) -> str:
+    template = files("kvbus.cli.cluster.init").joinpath(template_name).read_text(encoding="utf-8")
+    return Template(template).substitute(values).rstrip()
