@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from typing import cast
 
 from kvbus.core.history import HistorySize, KeepsHistory
+from kvbus.core.indexes.setting import IndexState, KeepsIndexes
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.metrics import Load, stat_name
 from kvbus.ports.engine import Engine, MeasuringEngine
@@ -22,6 +23,13 @@ def history_sizes(modes: Iterable[Mode]) -> dict[str, HistorySize]:
     """Return the size of each keyspace's history by name, without the keyspaces that have none."""
     return {
         name: size for mode in modes if isinstance(mode, KeepsHistory) for name, size in mode.history_sizes().items()
+    }
+
+
+def index_states(modes: Iterable[Mode]) -> dict[tuple[str, str], IndexState]:
+    """Return the state of each index on this node, by the name of its keyspace and its id."""
+    return {
+        key: state for mode in modes if isinstance(mode, KeepsIndexes) for key, state in mode.index_states().items()
     }
 
 

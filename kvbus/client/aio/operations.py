@@ -10,6 +10,7 @@ from kvbus.client.aio.eager_calls import starts_at_once
 from kvbus.client.aio.entries import AsyncEntries
 from kvbus.client.aio.futures import FutureOperation, ReplyFuture
 from kvbus.client.api import procedures, requests
+from kvbus.client.api.index_pages import IndexPage, index_page
 from kvbus.client.api.modify import Check, Merge
 from kvbus.client.api.options import (
     CasOptions,
@@ -598,6 +599,62 @@ class AsyncOperations(AsyncDriver):
         scan.cursor = cursor
         entries = await self._next_page(scan)
         return ScanPage(entries, scan.cursor, scan.degraded)
+
+    async def index_page(
+        self,
+        index_id: str,
+        prefix: Text,
+        *,
+        equal: Iterable[Text] = (),
+        start: Text | None = None,
+        end: Text | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: bytes | None = None,
+        count: bool = False,
+        misfits: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> IndexPage:
+        """Send one query or count to a secondary index. Each value and bound is JSON, as it appears in a record.
+
+        Source: PROTOCOL.md, "Indexes".
+
+        Args:
+            index_id: The id of the index's definition.
+            prefix: The prefix in the definition. For an index per tag, add the tag and its closing brace.
+            equal: The values of the first fields.
+            start: The inclusive lower bound of the next field.
+            end: Its exclusive upper bound.
+            reverse: Whether to return the records in descending order.
+            limit: The most records on the page, up to 1000.
+            cursor: The cursor of the previous page, or None for the first page. Repeat the other arguments.
+            count: Whether to count the records instead. Add up the parts until the cursor is None.
+            misfits: Whether only the records match that have a field of the wrong kind, or are no JSON objects.
+            **options: See :class:`~kvbus.client.api.options.ReadOptions`.
+
+        Returns:
+            The records with their revisions, or their number, and the cluster time.
+
+        Raises:
+            IndexNotReady: The index is missing or still being built. This call does not wait for it.
+            BadRequest: The arguments do not fit the index, or the cursor belongs to another query.
+        """
+        return await self._perform(
+            index_page(
+                self._caller,
+                index_id,
+                prefix,
+                options,
+                equal=equal,
+                start=start,
+                end=end,
+                reverse=reverse,
+                limit=limit,
+                cursor=cursor,
+                count=count,
+                misfits=misfits,
+            )
+        )
 
     @starts_at_once(AsyncDriver._can_use)
     async def ping(self, **options: Unpack[NodeOptions]) -> None:

@@ -136,7 +136,7 @@ class SwitchGate:
     def carry_over_scan(self, scan: ScanRequest, out: Effects) -> list[ScanRequest]:
         """Do the same as :meth:`carry_over` for a scan. Its cursor is valid in both modes."""
         served = self._served[scan.keyspace]
-        if _supports(served, "scan", scan.options):
+        if _supports(served, "scan", scan.options) and (scan.index is None or "index" in served.operations["scan"]):
             return [scan]
         out.fail(scan.call, _switched(scan.keyspace, served))
         return []

@@ -48,7 +48,7 @@ def test_protocol_specification_names_every_operation_and_option() -> None:
 
 
 # The parser puts these fields into the columns or the call, or they are reserved.
-NOT_IN_OPTIONS = {"ctx", "ctxs", "rev", "any_type", "session", "seq", "retire"}
+NOT_IN_OPTIONS = {"ctx", "ctxs", "rev", "any_type", "index", "session", "seq", "retire"}
 
 # A touch without ttl_ms stands for this option, so it need not be read or forwarded.
 IMPLIED = {"persist"}

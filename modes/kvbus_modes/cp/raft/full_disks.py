@@ -5,7 +5,7 @@ log, and with it the deletes that could free space. If a disk fills while such a
 stores the entry in its reserve.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 
 from kvbus.consensus.group import Group
@@ -20,7 +20,7 @@ from kvbus.errors import CorruptionError, ReadOnly
 from kvbus.ports.engine import Engine
 from kvbus.ports.mode import ModeContext
 from kvbus.store.disk_reserve import FULL_DISK_ADVICE, WriteKind, reserve_of
-from kvbus_modes.cp.raft.entries import decode
+from kvbus_modes.cp.raft.entries import Change, decode
 from kvbus_modes.cp.raft.receipts import ReceiptKeys
 
 _STUCK_SECONDS = 30.0
@@ -126,12 +126,16 @@ class FullDisks:
             self._refused_at = {group: at for group, at in self._refused_at.items() if now < at + _REFUSAL_SECONDS}
             self.reserve.refuses_entries = bool(self._refused_at)
 
-    def applicable_count(self, entries: Sequence[bytes]) -> int:
-        """Return how many committed entries can be applied now. A touch is small in the log, but large when applied."""
+    def applicable_count(self, entries: Sequence[bytes], index_bytes: Callable[[Change], int]) -> int:
+        """Return how many committed entries can be applied now.
+
+        Some entries are small in the log, but large when applied: touches, and those that add ``index_bytes``.
+        """
         for at, change in enumerate(map(decode, entries)):
-            if change.is_touch and not self.reserve.admit(
-                touched_bytes(self._context.engine, change.keys), WriteKind.APPLY
-            ):
+            size_bytes = index_bytes(change)
+            if change.is_touch:
+                size_bytes += touched_bytes(self._context.engine, change.keys)
+            if (size_bytes or change.is_touch) and not self.reserve.admit(size_bytes, WriteKind.APPLY):
                 return at
         return len(entries)
 

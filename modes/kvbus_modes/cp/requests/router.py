@@ -81,14 +81,18 @@ class Router:
         """Send one request to the leader of its group, which may be this node."""
         self._dispatcher.begin(group_request, on_response, now, out, from_peer=False)
 
+    def catch_up_for_stale_read(self, group_id: int, now: float, out: Effects) -> bool:
+        """Apply the local replica's committed entries. Return False if this node cannot serve stale reads."""
+        group = self._replicas.data_replica(group_id)
+        if group is None or not self._replicas.is_voter(group_id) or group_id in self._context.topology.lost_groups:
+            return False
+        self._dispatcher.apply(group, now, out)
+        return True
+
     def read_stale(self, group_request: GroupRequest, now: float, out: Effects) -> list[OperationResult] | None:
         """Serve a stale read from the local replica. Return None if that replica is not a voter or is unreadable."""
-        group = self._replicas.data_replica(group_request.group)
-        if group is None or not self._replicas.is_voter(group_request.group):
+        if not self.catch_up_for_stale_read(group_request.group, now, out):
             return None
-        if group_request.group in self._context.topology.lost_groups:
-            return None
-        self._dispatcher.apply(group, now, out)
         results, _ = read_from_engine(self._context.engine, group_request, self._replicas.wall_ms)
         if isinstance(results[0], Corrupt):
             self._replicas.corrupt_replicas.suspect(group_request.group)

@@ -1,0 +1,1 @@
+"""Secondary indexes, which each Raft group keeps as hidden records beside its data."""

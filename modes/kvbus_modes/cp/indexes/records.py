@@ -1,0 +1,89 @@
+"""The records of a Raft group's indexes: a marker for each keyspace, and the entries.
+
+Source: FORMATS.md, "Index records".
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from struct import Struct
+from typing import NamedTuple
+
+from kvbus.core.indexes.definition import Definition, definition_of
+from kvbus.core.indexes.encoding import parse
+from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus_modes.cp.raft.entries import REVISION_BYTES
+
+SPACE_BYTES = 4
+COMPLETE = b"\x80"
+"""The ``built_to`` of a complete index. It sorts after every partition that has user keys."""
+ENTRY = Struct("<8s2sH?")
+"""An entry's record: the expiry time, the partition, the size of the key without the prefix, and the misfit flag."""
+NO_EXPIRY = bytes(8)
+_NUMBER_BYTES = 8
+_HIDDEN = 0x8000
+
+
+class Index(NamedTuple):
+    """One index in one Raft group.
+
+    Attributes:
+        head: The prefix of its entries, which is the marker's key and the log index that has started the index.
+        built_to: The partition and the user key below which the records have entries.
+    """
+
+    head: bytes
+    definition: Definition
+    built_to: bytes = b""
+
+    @property
+    def number(self) -> int:
+        return int.from_bytes(self.head[-_NUMBER_BYTES:])
+
+    @property
+    def entry_range(self) -> tuple[bytes, bytes]:
+        return self.head, index_head(self.head[:-_NUMBER_BYTES], self.number + 1)
+
+    def entry(self, key: bytes, rest: bytes, values: Sequence[object], expiry: bytes) -> tuple[bytes, bytes]:
+        """Return the key and the record of the entry for the engine key ``key``, which ends with ``rest``."""
+        position, is_misfit = self.definition.position(rest, values)
+        return self.head + position, ENTRY.pack(expiry, key[SPACE_BYTES:ENGINE_HEAD_BYTES], len(rest), is_misfit)
+
+    def key_ranges(self, heads: Iterable[bytes], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the ranges of indexed keys between two values of ``built_to``. ``heads`` are the group's partitions."""
+        space = self.head[:SPACE_BYTES]
+        for head in heads:
+            first = head + self.definition.prefix
+            if (low := max(first, space + start)) < (high := min(first + AFTER_ALL, space + end)):
+                yield low, high
+
+
+Marker = dict[bytes, Index]
+"""The indexes of one keyspace in one Raft group, by their heads."""
+
+
+def marker_key(space: int, group_id: int) -> bytes:
+    return space.to_bytes(SPACE_BYTES) + (group_id | _HIDDEN).to_bytes(2) + b"\xff\xff"
+
+
+def index_head(key: bytes, number: int) -> bytes:
+    """Return the head of the index with this number in the marker at ``key``."""
+    return key + number.to_bytes(_NUMBER_BYTES)
+
+
+def read_marker(key: bytes, record: bytes | None) -> Marker:
+    rows: list[tuple[int, str, str]] = json.loads(record[REVISION_BYTES:]) if record else []
+    indexes = (Index(index_head(key, number), definition_of(text), bytes.fromhex(end)) for number, text, end in rows)
+    return {index.head: index for index in indexes}
+
+
+def encode_marker(indexes: Iterable[Index]) -> bytes | None:
+    """Return the value of a marker, or None if it lists nothing and must be deleted."""
+    rows = [(index.number, index.definition.text, index.built_to.hex()) for index in indexes]
+    return json.dumps(rows, separators=(",", ":")).encode() if rows else None
+
+
+def contents(record: bytes) -> tuple[bytes, object]:
+    """Return the expiry time of a record that is not empty, as an entry stores it, and its parsed value."""
+    if record[REVISION_BYTES - 1] < 0x80:
+        return NO_EXPIRY, parse(record[REVISION_BYTES:])
+    return record[REVISION_BYTES : 2 * REVISION_BYTES], parse(record[2 * REVISION_BYTES :])
