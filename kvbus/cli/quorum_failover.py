@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 from kvbus.client import Client
 from kvbus.client.api.operation import Operation
-from kvbus.core.capabilities import keyspace_capabilities
+from kvbus.client.facts import ClusterFacts, current_members, typed_topology
 from kvbus.errors import ClientError, NoQuorum, UnknownKeyspace
 
 _PROBE_MS = 1000
@@ -52,7 +52,7 @@ class FailoverClient(Client):
     def hello_for(self, keyspace: str) -> Mapping[str, object]:
         """Return the node's ``hello``, after leaving each node that may be too outdated to know ``keyspace``."""
         hello = self.hello()
-        while keyspace not in cast("Mapping[str, object]", hello["keyspaces"]):
+        while keyspace not in ClusterFacts(hello).keyspaces:
             if not (self._is_in_minority() and self.move_on()):
                 break
             hello = self.hello()
@@ -60,8 +60,7 @@ class FailoverClient(Client):
 
     def _is_in_minority(self) -> bool:
         """Return whether the node reaches no majority of the members, so that it may lack a new keyspace."""
-        nodes = cast("Sequence[Mapping[str, object]]", self.topology()["nodes"])
-        statuses = [node["status"] for node in nodes if node["status"] != "gone"]
+        statuses = [node["status"] for node in current_members(typed_topology(self.topology()))]
         return 2 * statuses.count("up") <= len(statuses)
 
     def _may_repeat(self, operation: Operation) -> bool:
@@ -72,8 +71,8 @@ class FailoverClient(Client):
             return self._is_in_minority()
         if not (isinstance(outcome, NoQuorum) and outcome.definite) or (hello := self._first_hello) is None:
             return False
-        is_listed = keyspace in cast("Mapping[str, object]", hello["keyspaces"])
-        return not (is_listed and keyspace_capabilities(hello, keyspace).uses_quorums)
+        listed = ClusterFacts(hello).keyspaces.get(keyspace)
+        return listed is None or not listed.capabilities.uses_quorums
 
     @cached_property
     def _first_hello(self) -> Mapping[str, object] | None:
@@ -110,5 +109,4 @@ def _reached_members(client: Client, cluster: Mapping[str, object]) -> frozenset
         return frozenset()
     if any(hello.get(name) != cluster.get(name) for name in ("cluster", "lineage")):
         return frozenset()
-    nodes = cast("Sequence[Mapping[str, object]]", topology["nodes"])
-    return frozenset(node["name"] for node in nodes if node["status"] == "up")
+    return frozenset(node["name"] for node in typed_topology(topology)["nodes"] if node["status"] == "up")

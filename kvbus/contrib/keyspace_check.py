@@ -1,12 +1,10 @@
 """The refusal of a keyspace that keeps siblings. A cache cannot show them, so it would have to drop writes."""
 
-from collections.abc import Mapping
 from math import inf
 from time import monotonic
-from typing import cast
 
 from kvbus.client import Client, GetReply, PutReply
-from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
+from kvbus.client.facts import ClusterFacts
 from kvbus.errors import ConfigError
 
 _RECHECK_SECONDS = 1.0
@@ -25,18 +23,16 @@ class KeyspaceCheck:
         """Read the settings, unless they were recently found to be suitable."""
         if monotonic() < self._due_at:
             return
-        hello, name = self._client.hello(), self._client.keyspace
-        if (settings := cast("Mapping[str, Mapping[str, object]]", hello["keyspaces"]).get(name)) is None:
+        if (keyspace := ClusterFacts(self._client.hello()).keyspaces.get(self._client.keyspace)) is None:
             # The call itself reports the missing keyspace.
             return
-        capabilities = keyspace_capabilities(hello, name)
-        if keeps_siblings(capabilities, settings):
+        if keyspace.keeps_siblings:
             raise ConfigError(
-                f"keyspace {name} keeps siblings, so a cache in it would lose writes; give the cache a keyspace of its "
-                "own with: kvbus keyspace add NAME --mode cp, or, if availability matters more than exact add and "
-                "incr, with: kvbus keyspace add NAME --conflicts newest"
+                f"keyspace {keyspace.name} keeps siblings, so a cache in it would lose writes; give the cache a "
+                "keyspace of its own with: kvbus keyspace add NAME --mode cp, or, if availability matters more than "
+                "exact add and incr, with: kvbus keyspace add NAME --conflicts newest"
             )
-        self._is_linearizable = capabilities.is_linearizable
+        self._is_linearizable = keyspace.capabilities.is_linearizable
         self._due_at = monotonic() + (_LINEARIZABLE_RECHECK_SECONDS if self._is_linearizable else _RECHECK_SECONDS)
 
     def after_reply(self, reply: GetReply | PutReply) -> None:

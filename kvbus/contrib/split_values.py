@@ -5,13 +5,14 @@ part is the value's key, ``PART_SEPARATOR``, that id and the part's number. The 
 and never change, so a reader sees one whole value.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from os import urandom
-from typing import Any, cast
+from typing import Any
 
 from kvbus.client import Client, GetReply
 from kvbus.client.api.failover import ID_BYTES
+from kvbus.client.facts import ClusterFacts
 from kvbus.contrib.outages import through_failover
 from kvbus.errors import ConfigError, TooLarge
 
@@ -91,8 +92,7 @@ class SplitValues:
         return stored
 
     def _value_bytes(self) -> int:
-        hello = cast("Mapping[str, Any]", through_failover(self._client.hello))
-        return int(hello["keyspaces"][self._client.keyspace].get("value_bytes") or hello["limits"]["value_bytes"])
+        return ClusterFacts(through_failover(self._client.hello)).keyspace(self._client.keyspace).value_bytes
 
 
 def _part_keys(key: bytes, stored: bytes | None) -> list[bytes]:

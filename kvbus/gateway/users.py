@@ -8,12 +8,11 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import cast
 
 from kvbus.client.aio.client import AsyncClient
-from kvbus.client.replies import Fields
-from kvbus.core.capabilities import Capabilities, keyspace_capabilities
-from kvbus.errors import BadRequest, ClientError, ConfigError, UnknownKeyspace, Unsupported, WrongType
+from kvbus.client.facts import ClusterFacts, KeyspaceFacts
+from kvbus.errors import BadRequest, ClientError, ConfigError, Unsupported, WrongType
 from kvbus.gateway.clock import SYSTEM_CLOCK, Clock
 from kvbus.security.key_files import is_inline, read_secret
 from kvbus.system.paths import exists
@@ -34,17 +33,6 @@ Connect = Callable[[str | Path | None], AsyncClient]
 """Opens a client with the given credentials file."""
 
 
-class Description(NamedTuple):
-    """The keyspaces, their capabilities and the size limits that a node has reported in its ``hello`` reply."""
-
-    keyspaces: Mapping[str, Fields]
-    limits: Mapping[str, int]
-    capabilities: Mapping[str, Capabilities]
-
-    def value_bytes(self, keyspace: str) -> int:
-        return cast("int", self.keyspaces.get(keyspace, {}).get("value_bytes", self.limits["value_bytes"]))
-
-
 class User:
     """One set of kvbus credentials. All connections of a user share its client, so their requests are batched."""
 
@@ -55,16 +43,16 @@ class User:
         self.client = client
         self.key = key
         self.clock = clock
-        self._description: Description | None = None
+        self._description: ClusterFacts | None = None
         self._requested_at = 0.0
-        self._refresh: asyncio.Task[Description | ClientError] | None = None
+        self._refresh: asyncio.Task[ClusterFacts | ClientError] | None = None
 
     @property
     def was_idle(self) -> bool:
         """Whether no request has renewed the description for so long that it may be of any age."""
         return self._description is not None and self.clock.monotonic() - self._requested_at > 2 * _FRESH_SECONDS
 
-    async def describe(self, *, fresh: bool = False) -> Description:
+    async def describe(self, *, fresh: bool = False) -> ClusterFacts:
         """Return the cluster's description. Without ``fresh``, an old one is returned and renewed in the background.
 
         Raises:
@@ -83,26 +71,16 @@ class User:
             raise outcome
         return outcome
 
-    async def keyspace(self, name: str) -> Fields:
-        """Return the settings of a keyspace, such as ``mode``, ``conflicts`` and ``placement``.
+    async def keyspace(self, name: str) -> KeyspaceFacts:
+        """Return the settings of a keyspace.
 
         Raises:
             UnknownKeyspace: The keyspace does not exist.
             ClientError: No node has responded.
         """
-        keyspaces = (await self.describe()).keyspaces
-        if name not in keyspaces:
-            keyspaces = (await self.describe(fresh=True)).keyspaces
-        if name not in keyspaces:
-            raise UnknownKeyspace(f"no keyspace {name[:64]!r}; there are: {', '.join(sorted(keyspaces))}")
-        return keyspaces[name]
+        return (await self.describe()).keyspaces.get(name) or (await self.describe(fresh=True)).keyspace(name)
 
-    async def capabilities(self, name: str) -> Capabilities:
-        """Return the capabilities of a keyspace's mode. It raises the same errors as :meth:`keyspace`."""
-        await self.keyspace(name)
-        return (await self.describe()).capabilities[name]
-
-    async def refresh(self) -> Description:
+    async def refresh(self) -> ClusterFacts:
         """Return a fresh description, or the last one if no node responds."""
         try:
             return await self.describe(fresh=True)
@@ -115,7 +93,7 @@ class User:
         try:
             return await step()
         except SETTINGS_ERRORS:
-            if await self.refresh() == known:
+            if known.has_settings_of(await self.refresh()):
                 raise
         return await step()
 
@@ -124,20 +102,18 @@ class User:
             self._refresh.cancel()
         await self.client.close()
 
-    async def _fetch_description(self) -> Description | ClientError:
+    async def _fetch_description(self) -> ClusterFacts | ClientError:
         try:
-            hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
+            facts = ClusterFacts(await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS))
             # A node that still pauses a keyspace may not know yet that another node serves it in a new mode.
             deadline = self.clock.monotonic() + _PAUSE_WAIT_SECONDS
-            while self._description is not None and _has_paused_keyspace(hello) and self.clock.monotonic() < deadline:
+            while self._description is not None and _has_paused_keyspace(facts) and self.clock.monotonic() < deadline:
                 await asyncio.sleep(_PAUSE_POLL_SECONDS)
-                hello = await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS)
+                facts = ClusterFacts(await self.client.hello(deadline_ms=_HELLO_DEADLINE_MS))
         except ClientError as error:
             return error
-        keyspaces = cast("Mapping[str, Fields]", hello["keyspaces"])
-        capabilities = {name: keyspace_capabilities(hello, name) for name in keyspaces}
-        self._description = Description(keyspaces, cast("Mapping[str, int]", hello["limits"]), capabilities)
-        return self._description
+        self._description = facts
+        return facts
 
 
 class Users:
@@ -171,8 +147,8 @@ class Users:
             await user.close()
 
 
-def _has_paused_keyspace(hello: Fields) -> bool:
-    return any(each.get("paused") for each in cast("Mapping[str, Fields]", hello["keyspaces"]).values())
+def _has_paused_keyspace(facts: ClusterFacts) -> bool:
+    return any(each.is_paused for each in facts.keyspaces.values())
 
 
 def _read_users(path: Path) -> dict[str, tuple[str, Path | str]]:

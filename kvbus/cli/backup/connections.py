@@ -6,6 +6,7 @@ from kvbus.backup.driver import Driver, Endpoint
 from kvbus.backup.repository import Repository
 from kvbus.cli.connection import ClusterConnection
 from kvbus.client import AsyncClient
+from kvbus.client.facts import typed_topology
 
 _DEADLINE_MS = 15_000
 
@@ -14,7 +15,7 @@ def open_driver(connection: ClusterConnection, repository: Repository | None = N
     """Return a driver that discovers the members through ``connection``, and refreshes that connection's topology."""
 
     def discover() -> tuple[Mapping[str, object], dict[str, Endpoint]]:
-        connection.topology = connection.client.topology()
+        connection.topology = typed_topology(connection.client.topology())
         return connection.topology, {node.name: Endpoint(*connection.target(node)) for node in connection.members}
 
     return Driver(discover, repository)

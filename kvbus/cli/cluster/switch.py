@@ -69,21 +69,19 @@ def describe_switch(
     connection: ClusterConnection, name: str, mode: str, *, settings: Mapping[str, object], keeps_newest: bool = False
 ) -> list[str]:
     """Return the lines that say what a switch changes. ``settings`` has the settings that the command provides."""
-    current = connection.keyspaces[name]
-    source, target = (reported_capabilities(connection.hello, str(each)) for each in (current["mode"], mode))
+    current, target = connection.facts.keyspaces[name], reported_capabilities(connection.hello, mode)
     lines = list[str](_TO_LINEARIZABLE if target.is_linearizable else _TO_MERGING if target.merges_writes else ())
-    if keeps_siblings(target, {"typed": current.get("typed"), **settings}):
+    if keeps_siblings(target, {"typed": current.is_typed, **settings}):
         lines.append(_TO_SIBLINGS)
-    may_have_siblings = keeps_siblings(source, current)
-    if may_have_siblings and keeps_newest:
+    if current.keeps_siblings and keeps_newest:
         lines.append("A key with siblings keeps only its last write.")
-    elif may_have_siblings:
+    elif current.keeps_siblings:
         lines.append("The switch stops and changes nothing if a key has siblings.")
-    ignored = [*settings, *(["conflicts"] if current.get("typed") else [])]
+    ignored = [*settings, *(["conflicts"] if current.is_typed else [])]
     if target.uses_quorums and (defaults := [text for key, text in _AP_DEFAULTS.items() if key not in ignored]):
         lines.append(f"Earlier AP settings do not return. The keyspace gets {', '.join(defaults)}.")
     lines.append("The nodes store the data twice during the copy. Requests wait during a short pause at the end.")
-    return [f"Switch keyspace {name} from mode {current['mode']} to mode {mode}:", *(f"  - {line}" for line in lines)]
+    return [f"Switch keyspace {name} from mode {current.mode} to mode {mode}:", *(f"  - {line}" for line in lines)]
 
 
 def switch_keyspace(

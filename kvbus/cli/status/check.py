@@ -1,6 +1,6 @@
 """``kvbus check``: a cluster health check for scripts and monitoring."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import cast
 
 import typer
@@ -17,6 +17,7 @@ from kvbus.cli.status.findings import access_warnings, disk_warnings, findings, 
 from kvbus.cli.status.ignored_modes import ignored_mode_warnings
 from kvbus.cli.status.keyspace_sizes import quota_warnings
 from kvbus.cli.status.survey import Survey, survey_cluster
+from kvbus.client.facts import TopologyReply
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.placement.shared_hosts import host_of, shared_host_warnings
 
@@ -46,9 +47,8 @@ def check(
         for each in problems:
             say(each.message)
     else:
-        keyspaces = cast("Mapping[str, Mapping[str, str]]", survey.hello["keyspaces"])
         # kvbus can detect missing replicas only in the built-in modes, because it relies on their statistics.
-        unchecked = [name for name, keyspace in keyspaces.items() if keyspace["mode"] not in BUILT_IN]
+        unchecked = [name for name, keyspace in survey.facts.keyspaces.items() if keyspace.mode not in BUILT_IN]
         replicas = (
             f"; kvbus cannot check the data of {names(unchecked)}" if unchecked else ", and no replica is missing"
         )
@@ -67,18 +67,17 @@ def check(
 
 
 def _mode_warnings(survey: Survey) -> Iterator[str]:
-    keyspaces = cast("Mapping[str, Mapping[str, str]]", survey.hello["keyspaces"])
     ignored = {node: report.hello.get("ignored_modes", {}) for node, report in survey.reports.items()}
-    modes = {name: each["mode"] for name, each in keyspaces.items()}
+    modes = {name: each.mode for name, each in survey.facts.keyspaces.items()}
     return ignored_mode_warnings(modes, cast("Mapping[str, Mapping[str, str]]", ignored))
 
 
-def _warnings(topology: Mapping[str, object]) -> list[str]:
-    nodes = cast("Sequence[Mapping[str, str | None]]", topology["nodes"])
+def _warnings(topology: TopologyReply) -> list[str]:
+    nodes = topology["nodes"]
     hosts = [host_of(node["client"] or "") for node in nodes]
-    owners = cast("Sequence[Sequence[int]]", topology["owners"])
+    owners = topology["owners"]
     warnings = shared_host_warnings(hosts, owners)
-    groups = max(cast("Mapping[str, int]", topology.get("raft_groups", {})).values(), default=0)
+    groups = max(topology.get("raft_groups", {}).values(), default=0)
     holders = sum(not (node.get("status") == "gone" or node.get("leaving") or node.get("witness")) for node in nodes)
     if 0 < (usable := groups * max(map(len, owners))) < holders:
         warnings.append(

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence, Set
-from typing import TYPE_CHECKING, cast
+from collections.abc import Iterator, Mapping, Set
+from typing import TYPE_CHECKING
 
 from kvbus.cli.admin_requests import describe_faults
 from kvbus.cli.cluster_options import FROM_ENVIRONMENT, ClusterOptions
@@ -138,13 +138,12 @@ def _notes(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def _keyspaces(survey: Survey) -> dict[str, Mapping[str, object]]:
-    reported = cast("Mapping[str, Mapping[str, object]]", survey.hello["keyspaces"])
-    return {name: known_settings(each, keyspace_capabilities(survey.hello, name)) for name, each in reported.items()}
+    return {name: known_settings(each.settings, each.capabilities) for name, each in survey.facts.keyspaces.items()}
 
 
 def _draw_keyspaces(survey: Survey) -> None:
-    nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
-    replicas = replica_set(cast("Sequence[Sequence[int]]", survey.topology["owners"])[0], nodes)
+    nodes = survey.topology["nodes"]
+    replicas = replica_set(survey.topology["owners"][0], nodes)
     keyspaces = _keyspaces(survey)
     rows = [
         [

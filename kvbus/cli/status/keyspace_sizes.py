@@ -54,8 +54,8 @@ def history_size(survey: Survey, name: str) -> dict[str, int]:
 
 def quota_warnings(survey: Survey) -> Iterator[str]:
     """Warn about the keyspaces that are near their quotas or above them. The cluster is still healthy."""
-    for name, settings in cast("Mapping[str, Mapping[str, object]]", survey.hello.get("keyspaces", {})).items():
-        by_node, quota_bytes = keyspace_size(survey, name, settings)
+    for name, keyspace in survey.facts.keyspaces.items():
+        by_node, quota_bytes = keyspace_size(survey, name, keyspace.settings)
         if not quota_bytes:
             continue
         stat = stat_name(name, "quota_kib")

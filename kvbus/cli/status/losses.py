@@ -1,10 +1,9 @@
 """The message about lost data that ``check``, ``status``, ``top``, the console and ``accept-loss`` share."""
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple, cast
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 from kvbus.cli.status.survey import Survey
-from kvbus.core.capabilities import keyspace_capabilities
 from kvbus.core.topology.loss_report import LossReport
 
 
@@ -28,14 +27,13 @@ class ClusterLosses(NamedTuple):
     @classmethod
     def of(cls, survey: Survey) -> ClusterLosses:
         """Read the losses from the members' replies."""
-        hello, report = survey.hello, survey.losses
-        keyspaces = list(cast("Mapping[str, object]", hello["keyspaces"]))
-        raft = [name for name in keyspaces if keyspace_capabilities(hello, name).uses_raft_groups]
+        keyspaces, report = survey.facts.keyspaces, survey.losses
+        raft = [name for name, each in keyspaces.items() if each.capabilities.uses_raft_groups]
         others = [name for name in keyspaces if name not in raft]
         members = report.all_members
         again = [name for name in members if name in survey.reports and survey.reports[name].has_data_again]
-        owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
-        nodes = cast("Sequence[Mapping[str, object]]", survey.topology["nodes"])
+        owners = survey.topology["owners"]
+        nodes = survey.topology["nodes"]
 
         def has_volume(partition: int) -> bool:
             # The partition may have moved since its loss, and any of the volumes may then have it.

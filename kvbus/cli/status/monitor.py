@@ -10,6 +10,7 @@ from kvbus.cli.connection import ClusterConnection, Target, node_views
 from kvbus.cli.status.rates import StatsWindow
 from kvbus.cli.status.survey import NodeReport, Survey, clock_offset, combine_reports, failed_report
 from kvbus.client import AsyncClient
+from kvbus.client.facts import typed_topology
 from kvbus.errors import ClientError, Unsupported
 
 POLL_SECONDS = 1.0
@@ -90,13 +91,13 @@ class Monitor:
                 else:
                     self._reports[name] = report
                     self.windows[name].add_sample(monotonic(), report.stats)
-                    if cast("int", report.topology["epoch"]) >= cast("int", self._newest.topology["epoch"]):
+                    if report.topology["epoch"] >= self._newest.topology["epoch"]:
                         self._newest = report
                         self._update_pollers()
                 await asyncio.sleep(POLL_SECONDS)
 
     async def _query(self, name: str, target: Target, client: AsyncClient) -> NodeReport:
-        hello, topology = await client.hello(), await client.topology()
+        hello, topology = await client.hello(), typed_topology(await client.topology())
         rules: Sequence[Mapping[str, object]] = ()
         # Each rejection counts as an error in the node's metrics, so ask again only if the node may have restarted.
         if name in self.accept_faults or not self._reports[name].stats:

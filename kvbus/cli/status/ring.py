@@ -21,10 +21,10 @@ _EXPLAINED = ("fair share", "at most", "first owner of")
 def ring(cluster: ClusterOptions = FROM_ENVIRONMENT, output: OutputOption = Output.TABLE) -> None:
     """Show each partition's replicas in order of preference, and the number of replicas on each node."""
     with report_errors(output), connected(cluster) as connection:
-        nodes, owners = connection.nodes, cast("Sequence[Sequence[int]]", connection.topology["owners"])
+        nodes, owners = connection.nodes, connection.topology["owners"]
         loads = _loads(nodes, owners)
         epoch = connection.topology["epoch"]
-        groups = cast("Mapping[str, int]", connection.topology.get("raft_groups", {}))
+        groups = connection.topology.get("raft_groups", {})
         counts = moves(nodes, moving_replicas(connection.topology))
     names = [[nodes[index].name for index in row] for row in owners]
     if output is Output.JSON:

@@ -8,6 +8,7 @@ from time import time
 from typing import NamedTuple, cast
 
 from kvbus.cli.connection import CONDITIONS, ClusterConnection, NodeView, Target, connected_to, listens, moving_replicas
+from kvbus.client.facts import ClusterFacts, TopologyReply, typed_topology
 from kvbus.cluster.clock import TOLERANCE_MS
 from kvbus.core.health.probation import culprits
 from kvbus.core.topology.loss_report import LossReport
@@ -47,7 +48,7 @@ class NodeReport:
     """One member's replies. All fields are empty if it did not respond, except that ``error`` may give the reason."""
 
     hello: Mapping[str, object] = field(default_factory=dict[str, object])
-    topology: Mapping[str, object] = field(default_factory=dict[str, object])
+    topology: TopologyReply = field(default_factory=lambda: typed_topology({}))
     stats: Mapping[str, int] = field(default_factory=dict[str, int])
     members: Sequence[NodeView] = ()
     """This node's view of the members."""
@@ -143,9 +144,9 @@ class Progress(NamedTuple):
     replicas: int
 
     @classmethod
-    def of(cls, topology: Mapping[str, object]) -> Progress:
+    def of(cls, topology: TopologyReply) -> Progress:
         """Extract the progress from a ``topology`` reply."""
-        return cls(len(moving_replicas(topology)), sum(map(len, cast("Sequence[Sequence[int]]", topology["owners"]))))
+        return cls(len(moving_replicas(topology)), sum(map(len, topology["owners"])))
 
     def text(self, leaving: Sequence[str], reports: Collection[NodeReport]) -> str:
         """Describe the progress, or return "" if no rebalancing is in progress.
@@ -183,10 +184,14 @@ class Survey(NamedTuple):
 
     contacted: str
     hello: Mapping[str, object]
-    topology: Mapping[str, object]
+    topology: TopologyReply
     members: Sequence[NodeView]
     reports: Mapping[str, NodeReport]
     bad_dcs: Mapping[str, str] = {}
+
+    @property
+    def facts(self) -> ClusterFacts:
+        return ClusterFacts(self.hello)
 
     @property
     def losses(self) -> LossReport:
@@ -197,8 +202,8 @@ class Survey(NamedTuple):
         """The partitions for which a member knows a Raft leader. A witness does not count, because it has no data."""
         led = set[int]()
         for topology in [report.topology for report in self.reports.values() if report.stats]:
-            leaders = cast("Sequence[int | None]", topology.get("leaders", ()))
-            nodes = cast("Sequence[Mapping[str, object]]", topology["nodes"])
+            leaders = topology.get("leaders", ())
+            nodes = topology["nodes"]
             led |= {at for at, leader in enumerate(leaders) if leader is not None and not nodes[leader].get("witness")}
         return led
 
@@ -279,7 +284,7 @@ def _cut_off_dcs(
 def _authority(report: NodeReport) -> tuple[bool, int, bool]:
     """Rank a report as a description of the cluster. A node that its peers refuse may have other keyspaces."""
     has_own_lineage = bool(report.topology) and report.topology.get("lineage") == report.hello.get("lineage")
-    return has_own_lineage, cast("int", report.topology.get("epoch", 0)), "not_accepted" not in report.hello
+    return has_own_lineage, report.topology.get("epoch", 0), "not_accepted" not in report.hello
 
 
 def majority_view(members: Sequence[NodeView], views: Collection[Sequence[NodeView]]) -> list[NodeView]:

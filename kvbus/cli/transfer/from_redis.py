@@ -1,10 +1,8 @@
 """``kvbus load redis://…``: copy a database of a running Redis or Valkey server."""
 
 import sys
-from collections.abc import Mapping
 from contextlib import closing
 from time import monotonic
-from typing import cast
 
 from kvbus.cli.connection import ClusterConnection
 from kvbus.cli.output import print_stderr
@@ -55,15 +53,15 @@ def copy_from_redis(url: str, connection: ClusterConnection, writer: BulkWriter,
 
 
 def _target(connection: ClusterConnection) -> Target:
-    name, limits = connection.keyspace, cast("Mapping[str, int]", connection.hello["limits"])
+    name, limits = connection.keyspace, connection.facts.limits
     if name not in connection.keyspaces:
         raise UnknownKeyspace(
             f"no keyspace {name!r}; choose one of {', '.join(sorted(connection.keyspaces))} with --ks, or run: "
             f"kvbus keyspace add {shell_word(name)} --mode cp --placement one --typed --value-bytes {MAX_VALUE_BYTES}"
         )
-    own_limit = cast("int | None", connection.keyspaces[name].get("value_bytes"))
-    value_bytes, collection_bytes = own_limit or limits["value_bytes"], own_limit or MAX_COLLECTION_BYTES
-    return Target(name, connection.is_typed(), limits["key_bytes"], value_bytes, collection_bytes)
+    keyspace = connection.facts.keyspaces[name]
+    collection_bytes = keyspace.own_value_bytes or MAX_COLLECTION_BYTES
+    return Target(name, keyspace.is_typed, limits["key_bytes"], keyspace.value_bytes, collection_bytes)
 
 
 def _unit(type_: str) -> str:

@@ -7,15 +7,9 @@ _MAX_PREFIXES = 4096
 
 
 class Registry:
-    """The prefixes of one client's collections, and its knowledge of their keyspaces.
-
-    Attributes:
-        single_valued_until: For each keyspace without revisions that keeps no siblings, the time until which
-            ``modify`` relies on that.
-    """
+    """The prefixes of one client's collections."""
 
     def __init__(self) -> None:
-        self.single_valued_until: dict[str, float] = {}
         # Pairs of a keyspace and a prefix, in sorted order. No prefix begins with an exclusive one, so the neighbours
         # of a new prefix are the only ones that can nest with it.
         self._prefixes: list[tuple[str, str]] = []

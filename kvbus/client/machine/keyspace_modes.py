@@ -1,34 +1,32 @@
-"""The modes and settings of the keyspaces, as the client has learned them from ``hello``."""
+"""The modes of the keyspaces, which decide whether writes may be batched and repeated."""
 
-from collections.abc import Container, Mapping
-from functools import partial
-from typing import cast
+from collections.abc import Container
 
-from kvbus.client.api.operation import Operation, OwnRequest
-from kvbus.client.api.options import RequestParams
-from kvbus.client.api.requests import PROTOCOL_VERSION
+from kvbus.client.api.operation import Operation
+from kvbus.client.facts import ClusterFacts
 from kvbus.client.machine.batching import DEFAULT_DEADLINE_MS
-from kvbus.client.replies import Fields, Outcome
-from kvbus.core.keyspace import DEFAULT_KEYSPACE
+from kvbus.client.machine.facts_cache import FactsCache
+from kvbus.client.replies import Fields
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
 from kvbus.core.placement.tags import tag_of
 from kvbus.core.quorum import as_count
 
 _REFRESH_SECONDS, _RECENT_SECONDS = 60.0, 1.0
 """A keyspace can be changed or added while a connection lasts. The second interval applies in case of doubt."""
-_HELLO = RequestParams(DEFAULT_KEYSPACE, DEFAULT_DEADLINE_MS, (("v", PROTOCOL_VERSION),))
 
 
 class KeyspaceModes:
     """Outdated knowledge loses no write: a node refuses an id in an AP keyspace, and a batch that spans partitions.
 
     Attributes:
+        cache: The cache of the facts. This object learns from each of its replies, and from each handshake.
         is_known: Whether any node has replied to a hello.
         ap: The keyspaces whose writes cannot be repeated. A reply with a revision removes its keyspace.
         puts_answer_gets: The keyspaces in which a get directly after a successful put can only return that put's value.
     """
 
     def __init__(self) -> None:
+        self.cache = FactsCache(self.learn)
         self.is_known, self._asked_at, self._learned_at = False, 0.0, 0.0
         self.ap: set[str] = set()
         self.puts_answer_gets: Container[str] = ()
@@ -37,18 +35,16 @@ class KeyspaceModes:
         self._placements: dict[str, str] = {}
         self._shift = 0
 
-    def learn(self, hello: Fields, now: float) -> None:
+    def learn(self, facts: ClusterFacts, now: float) -> None:
         """Replace the knowledge with a node's reply to ``hello``."""
-        keyspaces = {name: _as_map(settings) for name, settings in _as_map(hello.get("keyspaces")).items()}
-        self.is_known, self._listed, self._placements = True, keyspaces, {}
+        keyspaces = facts.keyspaces.values()
+        self.is_known, self._listed, self._placements = True, facts.keyspaces, {}
         self._asked_at, self._learned_at = max(self._asked_at, now), now
-        self.ap = {name for name, settings in keyspaces.items() if settings.get("mode") == "ap"}
-        self.puts_answer_gets = {name for name, settings in keyspaces.items() if _put_answers_get(settings)}
-        if type(partitions := hello.get("partitions")) is int:
-            self._shift = partition_shift(partitions)
-            for name, settings in keyspaces.items():
-                if settings.get("mode") == "cp":
-                    self._placements[name] = str(settings.get("placement", "keys"))
+        self.ap = {each.name for each in keyspaces if each.mode == "ap"}
+        self.puts_answer_gets = {each.name for each in keyspaces if _put_answers_get(each.settings)}
+        if facts.partitions is not None:
+            self._shift = partition_shift(facts.partitions)
+            self._placements = {each.name: each.placement for each in keyspaces if each.mode == "cp"}
 
     def is_recent(self, now: float) -> bool:
         """Return whether a node has just confirmed the knowledge."""
@@ -61,11 +57,7 @@ class KeyspaceModes:
         ):
             return []
         self._asked_at = now
-        return [OwnRequest("hello", _HELLO, now, partial(self._on_hello, now))]
-
-    def _on_hello(self, sent_at: float, outcome: Outcome) -> None:
-        if isinstance(outcome, Mapping):
-            self.learn(outcome, sent_at)
+        return [self.cache.renew(now, DEFAULT_DEADLINE_MS)]
 
     def record_ap(self, keyspace: str) -> None:
         """Record that the reply to an operation has shown a keyspace to be AP."""
@@ -80,10 +72,6 @@ class KeyspaceModes:
         """Return a key's partition, or None if the writes of its keyspace cannot be batched."""
         placement = self._placements.get(keyspace)
         return None if placement is None else partition_of(key_hash(keyspace, tag_of(placement, key)), self._shift)
-
-
-def _as_map(value: object) -> Fields:
-    return cast("Fields", value if isinstance(value, Mapping) else {})
 
 
 def _put_answers_get(settings: Fields) -> bool:

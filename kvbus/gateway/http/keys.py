@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import CollectionGet, Fields, GetReply
+from kvbus.client.facts import KeyspaceFacts
+from kvbus.client.replies import CollectionGet, GetReply
 from kvbus.core.keyspace import raise_limit_advice
 from kvbus.core.quorum import LEVELS
 from kvbus.core.request import MAX_DEADLINE_MS
@@ -64,7 +65,7 @@ class _Version(NamedTuple):
     ctx: bytes | None = None
 
 
-async def checked_keyspace(call: Call) -> Fields:
+async def checked_keyspace(call: Call) -> KeyspaceFacts:
     """Return the settings of the call's keyspace.
 
     Raises:
@@ -73,18 +74,18 @@ async def checked_keyspace(call: Call) -> Fields:
     """
     settings = await call.user.keyspace(call.arguments["keyspace"])
     for name in ("r", "pr", "w", "pw"):
-        if call.arguments.get(name, 0) > settings["n"]:
+        if call.arguments.get(name, 0) > settings.replicas:
             await call.user.refresh()
             settings = await call.user.keyspace(call.arguments["keyspace"])
-        if call.arguments.get(name, 0) > settings["n"]:
-            raise BadRequest(f"{name} must be at most {settings['n']}, which is the number of replicas")
+        if call.arguments.get(name, 0) > settings.replicas:
+            raise BadRequest(f"{name} must be at most {settings.replicas}, which is the number of replicas")
     return settings
 
 
 async def uses_contexts(call: Call) -> bool:
     """Return whether writes to the call's keyspace take a causal context into account."""
     settings = await call.user.keyspace(call.arguments["keyspace"])
-    return settings.get("conflicts") != "newest" and not settings.get("typed")
+    return not (settings.is_last_write_wins or settings.is_typed)
 
 
 def revision_tag(rev: int) -> str:
@@ -106,7 +107,7 @@ async def _version_headers(call: Call, rev: int | None, ctx: bytes | None, is_de
 
 
 async def _read(call: Call) -> GetReply:
-    key, is_typed = call.arguments["key"], bool((await checked_keyspace(call)).get("typed"))
+    key, is_typed = call.arguments["key"], (await checked_keyspace(call)).is_typed
     return await call.user.client.get(key, with_ttl=True, any_type=is_typed, **call.options(*READ_OPTIONS))
 
 
@@ -166,7 +167,7 @@ async def _named_version(call: Call) -> _Version | None:
     ctx, has_conditions = call.arguments.get(CONTEXT.name), (if_match, if_none_match) != (None, None)
     if ctx is None and not has_conditions:
         return _Version()
-    is_ap = (await call.user.capabilities(keyspace)).merges_writes
+    is_ap = (await call.user.keyspace(keyspace)).capabilities.merges_writes
     keeps_siblings = is_ap and await uses_contexts(call)
     if is_ap and has_conditions:
         fix = "use a CP keyspace"
@@ -198,11 +199,11 @@ async def _matching_revision(call: Call) -> _Version:
 
 async def _body(call: Call) -> bytes:
     keyspace = call.arguments["keyspace"]
-    limit = (await call.user.describe()).value_bytes(keyspace)
+    limit = (await call.user.keyspace(keyspace)).value_bytes
 
     async def check(size: int) -> None:
         nonlocal limit
-        if size > limit and size > (limit := (await call.user.refresh()).value_bytes(keyspace)):
+        if size > limit and size > (limit := (await call.user.refresh()).keyspace(keyspace).value_bytes):
             advice = raise_limit_advice(size, keyspace)
             raise TooLarge(f"a value may have at most {limit} bytes (value_bytes); store less{advice}")
 

@@ -1,12 +1,10 @@
 """The operation that describes the cluster as one node sees it."""
 
 import asyncio
-from collections.abc import Sequence
-from typing import cast
 
 from starlette.responses import JSONResponse, Response
 
-from kvbus.client.replies import Fields
+from kvbus.client.facts import current_members, typed_topology
 from kvbus.gateway.http.keys import JSON
 from kvbus.gateway.http.operation import Call, Operation, Reply
 
@@ -19,9 +17,8 @@ async def _status(call: Call) -> Response:
         client.hello(deadline_ms=_DEADLINE_MS), client.topology(deadline_ms=_DEADLINE_MS)
     )
     nodes = [
-        {**{name: node[name] for name in ("name", "dc", "rack")}, "status": node["gossip_status"]}
-        for node in cast("Sequence[Fields]", topology["nodes"])
-        if node["status"] != "gone"
+        {"name": node["name"], "dc": node["dc"], "rack": node["rack"], "status": node["gossip_status"]}
+        for node in current_members(typed_topology(topology))
     ]
     described = {name: hello[name] for name in ("cluster", "version", "epoch", "keyspaces", "limits")}
     return JSONResponse({**described, "nodes": nodes})

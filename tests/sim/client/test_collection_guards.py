@@ -1,5 +1,6 @@
 """A collection refuses the calls that would lose data or give a wrong result, and only those."""
 
+import asyncio
 from itertools import permutations
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from kvbus import BadRequest, InvalidValue, Unsupported, WrongType
 from kvbus.client.api import procedures
 from kvbus.client.collection.registry import _MAX_PREFIXES, Registry
+from kvbus.client.machine.state_machine import ClientMachine
 from tests.sim.support.feeds import HISTORY_MS
 
 pytestmark = pytest.mark.kvbus(
@@ -50,9 +52,43 @@ async def test_the_asyncio_client_has_the_same_guards(kvbus_cluster):
         client.collection("n/inner/")
 
 
-def test_modify_rarely_asks_for_the_settings_but_notices_a_change(kvbus_cluster, client, monkeypatch):
-    asked, hello = [], procedures.hello
-    monkeypatch.setattr(procedures, "hello", lambda *arguments: asked.append(1) or hello(*arguments))
+@pytest.fixture
+def asked(monkeypatch):
+    """The ``hello`` requests that clients have sent, apart from their handshakes."""
+
+    def on_send(operations, address, name):
+        hellos.extend(each for each in operations if each.kind == "hello")
+
+    hellos = []
+    monkeypatch.setattr(ClientMachine, "on_send", staticmethod(on_send))
+    return hellos
+
+
+@pytest.mark.asyncio
+async def test_concurrent_calls_share_one_request_for_the_settings(kvbus_cluster, asked):
+    client = kvbus_cluster.async_client()
+    numbers = client.collection("n/", int, keyspace="newest")
+    assert await asyncio.gather(*(numbers.modify(str(key), add_one) for key in range(1000))) == [1] * 1000
+    assert len(asked) == 1
+
+
+def test_modify_does_not_rely_on_settings_of_the_other_mode(client):
+    client.collection("n/", int, keyspace="newest").modify("a", add_one)
+    client.admin("drop_keyspace", {"name": "default", "generation": 0})
+    client.admin("keyspace", {"name": "default", "mode": "ap"})
+    with pytest.raises(Unsupported, match="keeps siblings"):
+        client.collection("n/", int).modify("a", pytest.fail)
+
+
+def test_modify_is_never_refused_because_of_cached_settings(client):
+    numbers = client.collection("n/", int, keyspace="siblings")
+    with pytest.raises(Unsupported, match="keeps siblings"):
+        numbers.modify("a", add_one)
+    client.admin("keyspace", {"name": "siblings", "conflicts": "newest"})
+    assert numbers.modify("a", add_one) == 1
+
+
+def test_modify_rarely_asks_for_the_settings_but_notices_a_change(kvbus_cluster, client, asked):
     for keyspace in ("default", "newest") * 3:
         client.collection("n/", int, keyspace=keyspace).modify("a", add_one)
     assert len(asked) == 1

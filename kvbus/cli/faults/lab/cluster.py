@@ -1,13 +1,13 @@
 """The lab's cluster: one node process in each network namespace, and queries for the state of their links."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from time import monotonic, sleep
-from typing import cast
 
 from kvbus.cli.faults.lab.network import FOLDER, LAB_VARIABLE, Network, address_of
 from kvbus.client import Client
+from kvbus.client.facts import typed_topology
 from kvbus.core.faults.partition_spec import LinkDirection
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
 from kvbus.core.placement.ring import key_hash, partition_of, partition_shift
@@ -62,11 +62,11 @@ class LabCluster:
     def replicas(self, key: bytes) -> list[str]:
         """Return the names of the nodes that own ``key``, in preference order."""
         with self.client(self.nodes[0].name) as client:
-            topology = client.topology()
-        members = cast("Sequence[Mapping[str, object]]", topology["nodes"])
-        owners = cast("Sequence[Sequence[int]]", topology["owners"])
+            topology = typed_topology(client.topology())
+        members = topology["nodes"]
+        owners = topology["owners"]
         partition = partition_of(key_hash(DEFAULT_KEYSPACE, key), partition_shift(len(owners)))
-        return [str(members[index]["name"]) for index in owners[partition]]
+        return [members[index]["name"] for index in owners[partition]]
 
     def state(self, direction: LinkDirection) -> str:
         """Return the state of a link (``up``, ``silent`` or ``down``) as its sending node reports it."""

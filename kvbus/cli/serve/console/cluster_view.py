@@ -24,12 +24,12 @@ from kvbus.core.capabilities import keeps_siblings, keyspace_capabilities
 def cluster_view(monitor: Monitor) -> dict[str, object]:
     survey = monitor.survey()
     report = status_report(survey)
-    names = [str(node["name"]) for node in cast("Sequence[Fields]", survey.topology["nodes"])]
-    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
+    names = [node["name"] for node in survey.topology["nodes"]]
+    owners = survey.topology["owners"]
     responding = {name: each for name, each in survey.reports.items() if each.stats}
     lost = lost_links({name: each.members for name, each in responding.items()})
     leaving = [node.name for node in survey.members if node.is_leaving]
-    groups = cast("Mapping[str, int]", survey.topology.get("raft_groups", {}))
+    groups = survey.topology.get("raft_groups", {})
     leaders = raft_leaders(survey)
     owning = {names[index] for row in owners for index in row}
     starting = [name for name in survey.reports if monitor.has_just_joined(name) and name not in owning]
@@ -70,18 +70,18 @@ def raft_leaders(survey: Survey) -> list[str | None]:
 
     Only a node's report about itself counts, because the others keep naming a dead leader until an election.
     """
-    partitions = len(cast("Sequence[object]", survey.topology["owners"]))
+    partitions = len(survey.topology["owners"])
     leaders: list[str | None] = [None] * partitions if survey.topology.get("raft_keyspaces") else []
     for name, report in survey.reports.items() if leaders else ():
-        for partition, index in enumerate(cast("Sequence[int | None]", report.topology.get("leaders", ()))):
-            if index is not None and cast("Sequence[Fields]", report.topology["nodes"])[index]["name"] == name:
+        for partition, index in enumerate(report.topology.get("leaders", ())):
+            if index is not None and report.topology["nodes"][index]["name"] == name:
                 leaders[partition] = name
     return leaders
 
 
 def _keyspaces(survey: Survey, settings: Mapping[str, Fields]) -> list[Fields]:
-    owners = cast("Sequence[Sequence[int]]", survey.topology["owners"])
-    replicas = replica_set(owners[0], cast("Sequence[Fields]", survey.topology["nodes"]))
+    owners = survey.topology["owners"]
+    replicas = replica_set(owners[0], survey.topology["nodes"])
     return [
         {
             **each,
