@@ -26,6 +26,10 @@ class LiveRevisions:
         longest = max(log_ends.values(), default=0)
         # An empty backup has no page, but its keyspace may have had a higher ``rev_base``.
         self._reached = {each.name for each in targets if self._rev_base(each.name) + longest >= each.backup.max_rev}
+        for target in targets:
+            archived = target.recovered.revisions if target.recovered else {}
+            if any(self._rev_base(target.name) + log_ends.get(group, 0) < rev for group, rev in archived.items()):
+                self._reached.discard(target.name)
 
     @classmethod
     def fetch(cls, targets: Sequence[Target], manifest: Manifest, survey: Survey) -> Procedure[LiveRevisions]:

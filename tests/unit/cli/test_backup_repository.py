@@ -17,7 +17,8 @@ from kvbus.backup.restore import Restore
 from kvbus.backup.stores import DirectoryStore, open_store
 from kvbus.backup.survey import Survey
 from kvbus.cli.backup.create import apply_keep
-from kvbus.cli.backup.restore import _restore, _Selection, choose_backup
+from kvbus.cli.backup.restore import _restore, _Selection
+from kvbus.cli.backup.restore_point import choose_backup
 from kvbus.cli.main import app
 from kvbus.core.backup.page import Page
 from kvbus.errors import ConfigError
@@ -239,7 +240,7 @@ def restore(monkeypatch):
     def restore(repository, at=None):
         name = choose_backup(repository.names(), at, "here")
         everything = _Selection((), None, [b""], overwrite=False, if_absent=False, exact=False, is_confirmed=False)
-        return asyncio.run(_restore(connection, repository, name, everything, at=at))[1]
+        return asyncio.run(_restore(connection, repository, name, everything, at, None))[1]
 
     return restore
 
