@@ -1,11 +1,12 @@
 """The watch workload, which checks that a watcher sees changes in order and ends with the final state of each key."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import cast
 
 from kvbus.client.api import requests
 from kvbus.client.api.options import default_params
 from kvbus.client.api.watch import Change, NodeWatch, Source, WatchState, choose_sources, covers
+from kvbus.client.facts import typed_topology
 from kvbus.client.replies import Outcome
 from kvbus.errors import ClientError
 from kvbus.plugins import token_dots
@@ -51,9 +52,10 @@ class Watcher:
     def _maintain_watches(self) -> Script:
         """Keep a watch open on some node for every partition."""
         while True:
-            topology = yield requests.node_request(ScriptOperation, self._params, "topology", (), {})
-            if isinstance(topology, Mapping):
-                count = len(cast("Sequence[object]", topology["owners"]))
+            reply = yield requests.node_request(ScriptOperation, self._params, "topology", (), {})
+            if isinstance(reply, Mapping):
+                topology = typed_topology(reply)
+                count = topology["partitions"]
                 self._state = self._state or WatchState(self._params, self._prefix, count, self._is_older)
                 followed = {partition for source in self._followed for partition in source.partitions}
                 missing = [partition for partition in range(count) if partition not in followed]
