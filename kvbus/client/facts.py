@@ -44,6 +44,7 @@ class KeyspaceFacts:
         self.own_value_bytes = cast("int | None", settings.get("value_bytes"))
         self.is_typed = settings.get("typed") is True
         self.is_last_write_wins = settings.get("conflicts") == "newest"
+        self.has_history = bool(settings.get("history_ms"))
         self.is_paused = settings.get("paused") is True
 
     @cached_property
