@@ -387,3 +387,15 @@ async def test_a_collection_without_a_prefix_omits_the_results_of_transactions(k
         await client.put("b", "two")
         async with everything.watch(on_invalid="skip") as changes:
             assert [await anext(changes), await anext(changes)] == [("a", 1), (None, None)]
+
+
+@pytest.mark.parametrize("hash_tag", [False, True])
+def test_stored_key_is_decoded_by_its_own_collection_only(world, hash_tag):
+    client, prefix = world.client(keyspace="cp-tags"), f"decoded{next(_numbers)}"
+    orders, users = (client.collection(f"{prefix}/{name}/", hash_tag=hash_tag) for name in ("order", "user"))
+    orders.put(("a b", 7), "tea")
+    (entry,) = client.scan(prefix + "/")
+    assert entry.key == orders.encode_key(("a b", 7))
+    assert (orders.decode_key(entry.key), users.decode_key(entry.key)) == (("a b", 7), None)
+    with pytest.raises(InvalidValue):
+        orders.decode_key(entry.key + b"!")
