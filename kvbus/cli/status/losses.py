@@ -14,6 +14,7 @@ class ClusterLosses(NamedTuple):
         members: The members that have lost their data.
         with_data_again: Those of ``members`` that now run on another volume with data.
         emptied: Those of ``report.emptied`` for which no volume is back.
+        with_history: The keyspaces whose changes backups archive.
     """
 
     report: LossReport
@@ -23,6 +24,7 @@ class ClusterLosses(NamedTuple):
     members: Sequence[str]
     with_data_again: Sequence[str]
     emptied: Sequence[int]
+    with_history: Sequence[str]
 
     @classmethod
     def of(cls, survey: Survey) -> ClusterLosses:
@@ -40,7 +42,8 @@ class ClusterLosses(NamedTuple):
             return again == members or any(nodes[owner]["name"] in again for owner in owners[partition])
 
         emptied = [each for each in report.emptied if not has_volume(each)]
-        return cls(report, len(owners), raft, others, members, again, emptied)
+        with_history = [name for name in raft if keyspaces[name].settings.get("history_ms")]
+        return cls(report, len(owners), raft, others, members, again, emptied, with_history)
 
     @property
     def summary(self) -> str:

@@ -180,6 +180,14 @@ def test_groups_without_a_replica_still_need_a_restore_beside_the_others(run):
     assert "--if-absent --ks bank --ks locks --partitions 6-7\n" in result.output
 
 
+def test_keyspace_with_a_history_is_refilled_with_its_archived_changes():
+    losses = ClusterLosses.of(survey_with(LOST))._replace(with_history=["bank"])
+    assert accept_loss.restore_commands(losses)[:2] == [
+        "kvbus restore LOCATION --at BACKUP --until end --if-absent --ks bank --partitions 2-3,6-7",
+        "kvbus restore LOCATION --at BACKUP --if-absent --ks locks --partitions 2-3,6-7",
+    ]
+
+
 def test_accept_loss_needs_consent(run):
     result, requests = run(survey_with(LOST), options=())
     assert (result.exit_code, requests) == (1, [])
