@@ -17,13 +17,18 @@ class GroupChanges(NamedTuple):
         page: An encoded :class:`kvbus.core.backup.changes.ChangePage`, or nothing if there are no changes.
         position: The position after these changes.
         has_more: Whether the size limit of the reply has left changes out.
-        mark_ms: A time before which all acknowledged writes are at or below ``position``, or 0 if none is known.
+        time_ms: The leader's time before it read the changes, or 0 if a majority has not confirmed that time.
     """
 
     page: bytes
     position: Position
     has_more: bool
-    mark_ms: int
+    time_ms: int
+
+    @property
+    def mark_ms(self) -> int:
+        """A time before which all acknowledged writes are at or below ``position``, or 0 if none is known."""
+        return 0 if self.has_more else self.time_ms
 
 
 def read_changes(
@@ -52,5 +57,5 @@ def read_changes(
             continue
         for group, *position, has_more, page in reply["changes"]:
             # If a group has changed its leader, both leaders may have answered. Each answer is valid.
-            changes[group] = GroupChanges(page, Position(*position), has_more, 0 if has_more else reply["time_ms"])
+            changes[group] = GroupChanges(page, Position(*position), has_more, reply["time_ms"])
     return changes
