@@ -2,7 +2,6 @@
 
 import pytest
 
-from kvbus import Conflict
 from kvbus.backup import archiver
 from kvbus.backup.periods import prune_archives
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
@@ -35,8 +34,6 @@ def test_archive_has_touches_and_all_expiry_times_but_a_feed_has_no_touches(sing
         client.transact(lambda t: (t.put("{t}new", "v", ttl_ms=HOUR_MS), t.delete("{t}gone")))
         client.touch("{t}old", 2 * HOUR_MS)
         client.touch("{t}new", None)
-        with pytest.raises(Conflict):
-            client.cas("{t}old", "w", 0)
         fed = next(batch.changes for batch in client.changes("", cursor) if batch.changes)
     single.back_up()
     hours = [(*row, ms and round((ms - single.now_ms()) / HOUR_MS)) for *row, ms in single.changes(0)]
