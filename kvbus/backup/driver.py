@@ -34,6 +34,7 @@ class Driver:
         self._discovery, self._repository = discovery, repository
         self._endpoints: dict[str, Endpoint] = {}
         self._clients: dict[Endpoint, AsyncClient] = {}
+        self._discovering = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
         return self
@@ -61,7 +62,7 @@ class Driver:
     async def _perform(self, step: Step) -> object:
         if isinstance(step, AdminRequest | Get | Discover):
             try:
-                return await (asyncio.to_thread(self._discover) if isinstance(step, Discover) else self._request(step))
+                return await (self._discover() if isinstance(step, Discover) else self._request(step))
             except ClientError as error:
                 return error
         if isinstance(step, Parallel):
@@ -80,8 +81,9 @@ class Driver:
         assert self._repository is not None
         return await asyncio.to_thread(self._repository.write_page, step.page)
 
-    def _discover(self) -> Mapping[str, object]:
-        topology, endpoints = self._discovery()
+    async def _discover(self) -> Mapping[str, object]:
+        async with self._discovering:
+            topology, endpoints = await asyncio.to_thread(self._discovery)
         self._endpoints.update(endpoints)
         return topology
 

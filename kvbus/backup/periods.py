@@ -5,10 +5,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvbus.backup.archive import CHANGES, STEP_BACK_MS, Archive, ChangeObject, ObjectName
-from kvbus.backup.manifest import Cut, Manifest, backup_name
+from kvbus.backup.manifest import Cut, Manifest
 from kvbus.backup.repository import CorruptBackup
 from kvbus.backup.stores import FileStore
 from kvbus.core.backup.changes import ChangePage, Position, Positions, covers
+from kvbus.system.time_text import utc_text
 
 _GRACE_MS = 24 * 3600_000
 """A history without any backup is kept for this long after its last object, because its first may be running."""
@@ -96,6 +97,7 @@ def verify_archives(
         for number, (name, changes) in enumerate(archive.read_all(names)):
             progress(number, len(names))
             if isinstance(changes, CorruptBackup):
+                # An object that ends before all backups is obsolete.
                 earlier = [base for base in bases if base.manifest.taken_at_ms <= name.to_ms]
                 problems += [(base.manifest.name, str(changes)) for base in earlier[-1:]]
                 continue
@@ -105,7 +107,7 @@ def verify_archives(
         for replay in replays:
             base = replay.base
             if any(run.contains(base) and replay.reached_ms < run.end_ms for run in runs.values()):
-                gap = f"{archive.folder} lacks changes of {base.keyspace} after {backup_name(replay.reached_ms)}"
+                gap = f"{archive.folder} lacks changes of {base.keyspace} after {utc_text(replay.reached_ms)}"
                 problems.append((base.manifest.name, f"{gap}; only a later backup can restore a later time"))
     return problems
 
