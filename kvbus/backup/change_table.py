@@ -1,6 +1,10 @@
-"""The last change of each key since a backup. Together with the backup's pages, it gives a later state."""
+"""The last change of each key since a backup. Together with the backup's pages, it gives a later state.
 
-from collections.abc import Iterable
+Keys arrive in random order, so each insertion into a large index would read and write a page of the file. Changes are
+therefore appended first, and merged in key order whenever they have become as large as the table.
+"""
+
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvbus.backup.temporary_database import TemporaryDatabase
@@ -8,9 +12,16 @@ from kvbus.core.backup.changes import PUT, TOUCH
 from kvbus.core.backup.page import Page
 
 _PAGE_KEYS, _PAGE_BYTES = 2048, 1 << 20
-_CREATE = "CREATE TABLE changes (key UNIQUE, kind, expiry_ms, value)"
-_UPSERT = f"""
-    INSERT INTO changes VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET
+_MIN_MERGE_BYTES, _ROW_BYTES = 8 << 20, 16
+_CREATE = (
+    "CREATE TABLE changes (key UNIQUE, kind, expiry_ms, value); CREATE TABLE pending (key, kind, expiry_ms, value)"
+)
+_APPEND = "INSERT INTO pending VALUES (?, ?, ?, ?)"
+_USED_BYTES = (
+    "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+)
+_MERGE = f"""
+    INSERT INTO changes SELECT * FROM pending ORDER BY key, rowid ON CONFLICT (key) DO UPDATE SET
         expiry_ms = excluded.expiry_ms,
         kind = CASE excluded.kind WHEN {TOUCH} THEN kind ELSE excluded.kind END,
         value = CASE excluded.kind WHEN {TOUCH} THEN value ELSE excluded.value END
@@ -35,11 +46,21 @@ class ChangeTable:
 
     def __init__(self) -> None:
         self._database = TemporaryDatabase(_CREATE)
+        self._pending_bytes = self._merged_bytes = 0
 
-    def add(self, changes: Iterable[tuple[bytes, int, int, bytes]]) -> None:
+    def add(self, changes: Sequence[tuple[bytes, int, int, bytes]]) -> None:
         """Apply changes in log order. Each has a key, a kind, an expiry time and a value."""
         with self._database.locked() as connection:
-            connection.executemany(_UPSERT, changes)
+            connection.executemany(_APPEND, changes)
+        self._pending_bytes += sum(len(key) + len(value) + _ROW_BYTES for key, _, _, value in changes)
+        if self._pending_bytes >= max(_MIN_MERGE_BYTES, self._merged_bytes):
+            self._merge()
+
+    def _merge(self) -> None:
+        with self._database.locked() as connection:
+            connection.execute(_MERGE)
+            connection.execute("DELETE FROM pending")
+            self._pending_bytes, self._merged_bytes = 0, connection.execute(_USED_BYTES).fetchone()[0]
 
     def correct(self, page: Page) -> Page:
         """Return a backup's page without the keys that were written or deleted since, and with the touches applied."""
@@ -51,8 +72,9 @@ class ChangeTable:
                     corrected.add(key, value, latest_expiry_ms, revision)
         return corrected
 
-    def pages(self) -> list[WrittenKeys]:
-        """Divide the written keys into pages."""
+    def finish(self) -> list[WrittenKeys]:
+        """Complete the table, and divide its written keys into pages. Call this before any read."""
+        self._merge()
         pages, after, last, keys, size_bytes = list[WrittenKeys](), 0, 0, 0, 0
         with self._database.locked() as connection:
             for last, value_bytes in connection.execute(_SIZES):
@@ -63,7 +85,7 @@ class ChangeTable:
         return [*pages, WrittenKeys(after, last)] if keys else pages
 
     def read(self, written: WrittenKeys) -> Page:
-        """Return one of the :meth:`pages`. Its rows have no revisions."""
+        """Return one of the pages that :meth:`finish` has named. Its rows have no revisions."""
         page = Page()
         with self._database.locked() as connection:
             for key, value, expiry_ms in connection.execute(_PUTS, written):

@@ -117,7 +117,7 @@ class Recovery:
                 is_degraded=is_restoring,
                 is_restoring=is_restoring,
             ),
-            recovered=Recovered(table, table.pages(), time_ms, until_ms == END, fold.changes, revisions),
+            recovered=Recovered(table, table.finish(), time_ms, until_ms == END, fold.changes, revisions),
         )
 
     def _next_backup(self, keyspace: str, cut: Cut) -> tuple[Cut, int] | None:

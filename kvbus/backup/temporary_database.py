@@ -23,7 +23,7 @@ class TemporaryDatabase:
                 "this restore needs Python's module sqlite3; use a build of Python that has it"
             ) from error
         self._lock, self._connection = Lock(), sqlite3.connect("", check_same_thread=False)
-        self._connection.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -32000; {create}")
+        self._connection.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -16000; {create}")
 
     @contextmanager
     def locked(self) -> Generator[Connection]:

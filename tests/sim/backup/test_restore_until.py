@@ -1,0 +1,192 @@
+"""``kvbus restore --until``: the state that it gives, the options that it works with, and the times that it refuses."""
+
+import re
+from base64 import urlsafe_b64decode
+
+import pytest
+
+from kvbus.backup.page_writer import PageWriter
+from kvbus.core.backup.marker import MARKER_KEY
+from kvbus.errors import Unauthorized
+from kvbus.sim.clock import true_time_ms
+from kvbus.system.time_text import utc_text
+from tests.sim.support.recovery import Site, latest_time, new_cluster
+
+GOOD = {"order/{anna}": "2", "user/{anna}": "1", "new/{anna}": "2", "order/{ben}": "2"}
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """A backup, the writes that lead to ``GOOD`` at ``site.good_at``, and a mistake. No change is archived yet."""
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    client = site.client
+    client.put_many(dict.fromkeys(["order/{anna}", "user/{anna}", "old/{anna}", "order/{ben}"], "1"))
+    site.backup = site.back_up()
+    client.txn(put={"order/{anna}": "2", "new/{anna}": "2"}, delete=["old/{anna}"])
+    client.put("order/{ben}", "2")
+    site.good_at = site.moment()
+    client.put_many(dict.fromkeys(["order/{anna}", "extra/{anna}", "order/{ben}"], "bad"))
+    client.delete("user/{anna}")
+    return site
+
+
+@pytest.mark.parametrize("is_archived", [False, True])
+def test_tenant_is_restored_in_place_and_the_others_keep_their_writes(site, is_archived):
+    if is_archived:
+        site.archive()
+    result = site.restore("--until", site.good_at, "--ks", "app", "--tag", "anna", "--exact", "--yes")
+    assert site.contents() == GOOD | {"order/{ben}": "bad"}
+    assert f"app: the state before {site.good_at} (" in result.stderr
+    assert "2 keys will be set back" in result.stderr
+    assert utc_text(result.keyspaces["app"]["time_ms"]) == site.good_at
+    assert site.world.keyspace("app").rev_base == 0
+
+
+def test_prefix_and_partitions_select_among_the_changed_keys(site):
+    assert site.state_at(site.good_at) == GOOD
+    assert site.state_at(site.good_at, "--prefix", "new/") == {"new/{anna}": "2"}
+    site.client.delete_many(site.contents())
+    partition = site.world.partition_of("app", b"{ben}")
+    assert partition != site.world.partition_of("app", b"{anna}")
+    site.restore("--until", site.good_at, "--ks", "app", "--if-absent", "--partitions", str(partition))
+    assert site.contents() == {"order/{ben}": "2"}
+
+
+def test_parts_find_a_collection_that_only_the_changes_have(site):
+    tickets = site.client.collection("ticket/", hash_tag=True)
+    tickets.put((7, 1), "good")
+    moment = site.moment()
+    tickets.delete((7, 1))
+    site.restore("--until", moment, "--ks", "app", "--prefix", "ticket/", "--parts", "[7]")
+    assert tickets.get((7, 1)) == "good"
+
+
+def test_time_may_have_an_offset(site):
+    hour = int(site.good_at[11:13])
+    assert site.state_at(f"{site.good_at[:11]}{hour + 1:02}{site.good_at[13:-1]}+01:00") == GOOD
+
+
+@pytest.mark.parametrize("text", ["yesterday", "2026-13-01", "14:05", "0001-01-01T00:00+01:00"])
+def test_invalid_time_is_refused_with_examples(tmp_path, monkeypatch, text):
+    assert "2026-12-25T14:05:30" in Site(None, tmp_path, monkeypatch).restore("--until", text, code=2).output
+
+
+@pytest.mark.parametrize("placement", ["tags", "one"])
+def test_cursor_lists_the_omitted_changes(tmp_path, monkeypatch, placement):
+    site = Site(new_cluster(placement=placement), tmp_path, monkeypatch)
+    site.back_up()
+    site.client.put("{anna}", "included")
+    moment = site.moment()
+    site.client.put_many({"{anna}": "omitted", "{ben}": "omitted"})
+    cursor = site.restore("--until", moment, "--ks", "app", "--into", "copy").keyspaces["copy"]["cursor"]
+    with site.client.changes(after=urlsafe_b64decode(cursor)) as feed:
+        changes = [(each.key, each.value) for each in next(feed).changes]
+    assert sorted(changes) == [(b"{anna}", b"omitted"), (b"{ben}", b"omitted")]
+
+
+def test_new_cluster_gets_the_latest_archived_state_by_default(site):
+    site.world.client().put("ap", "later")
+    site.archive()
+    expected = site.contents()
+    site.client.put("{anna}", "not archived")
+    site.replace_cluster()
+    result = site.restore()
+    assert site.all_contents() == {"app": expected, "default": {}}
+    assert f"default: the state of backup {site.backup}, without later changes" in result.stderr
+
+
+def test_at_selects_the_backup_alone_and_names_the_later_time(site):
+    site.archive()
+    result = site.restore("--at", site.backup, "--ks", "app", "--into", "copy")
+    assert set(site.contents("copy").values()) == {"1"}
+    assert site.state_at(re.search(r"--until reach (\S+)", result.stderr)[1]) == site.contents()
+
+
+def test_own_cluster_needs_a_time(site):
+    site.archive()
+    assert "--until TIME" in site.refusal("--ks", "app", "--overwrite")
+    assert site.state_at("end") == site.contents()
+
+
+def test_future_and_early_times_are_refused(site):
+    now_ms = true_time_ms(site.world.timeline)
+    assert "is in the future" in site.refusal("--until", utc_text(now_ms + 3_600_000))
+    assert "the earliest possible time is" in site.refusal("--until", utc_text(now_ms - 3_600_000))
+
+
+@pytest.mark.parametrize(
+    "options", [["--ks", "default", "--into", "copy"], ["--overwrite"], ["--exact", "--yes"]], ids=len
+)
+def test_keyspace_without_a_history_is_not_set_back_to_the_backup_unasked(site, options):
+    assert "has no history of default" in site.refusal("--until", site.good_at, *options)
+
+
+def test_time_after_the_archive_is_refused_with_the_latest_one(site):
+    site.archive()
+    expected, lost_at = site.contents(), site.moment()
+    site.replace_cluster()
+    output = site.refusal("--until", lost_at)
+    assert "no later changes are archived" in output
+    assert site.state_at(latest_time(output)) == expected
+
+
+@pytest.mark.parametrize("until", ["time", "end", None])
+@pytest.mark.parametrize(("fault", "message"), [("missing", "has a gap"), ("damaged", "is corrupt")])
+def test_missing_or_damaged_object_is_refused(site, fault, message, until):
+    states = []
+    for value in "abc":
+        site.client.put("{anna}", value)
+        moment = site.moment()
+        site.archive()
+        states.append(site.contents())
+    broken = site.objects[-2]
+    broken.unlink() if fault == "missing" else broken.write_bytes(broken.read_bytes()[:-1])
+    arguments = ["--until", moment if until == "time" else until] if until else []
+    if until == "time":
+        assert site.state_at(moment) == states[-1], "the cluster's own history fills the gap"
+    site.replace_cluster()
+    output = site.refusal(*arguments)
+    assert message in output
+    assert site.state_at(latest_time(output)) == states[0]
+
+
+def test_earlier_backup_can_be_the_base(site):
+    site.back_up()
+    moment = site.moment()
+    for stored in set(site.manifests[-1].objects) - set(site.manifests[0].objects):
+        (site.folder / "objects" / stored.name).unlink()
+    assert "choose an earlier backup with --at" in site.refusal("--until", moment, "--ks", "app", "--into", "copy")
+    assert site.state_at(moment, "--at", site.backup) == site.contents()
+
+
+def test_time_that_has_occurred_twice_is_refused(site):
+    clock = site.world.processes["n1"].clock
+    clock.jump_ms(30_000)
+    site.world.timeline.run(2)
+    site.client.put("{anna}", "from the future")
+    clock.jump_ms(-30_000)
+    site.world.timeline.run(2)
+    site.client.put("{anna}", "after the correction")
+    moment = site.moment()
+    site.client.put("{anna}", "later")
+    site.archive()
+    assert "time went back" in site.refusal("--until", moment, "--ks", "app", "--into", "copy")
+
+
+def test_interrupted_restore_continues_with_its_own_time(site, monkeypatch):
+    async def fail(self, page):
+        raise Unauthorized("the credentials were revoked")
+
+    site.archive()
+    source, expected = site.world, site.contents()
+    site.replace_cluster()
+    with monkeypatch.context() as patch:
+        patch.setattr(PageWriter, "write", fail)
+        assert "run the same command again" in site.restore(code=1).output
+    target, site.world = site.world, source
+    site.client.delete("order/{anna}")
+    site.archive()
+    site.world = target
+    site.restore()
+    assert site.contents() == expected
+    assert not site.client.get(MARKER_KEY).values
