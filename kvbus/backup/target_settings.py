@@ -2,7 +2,7 @@
 
 A keyspace that was missing or empty gets each setting of the backup for which it has only the default. Every new
 cluster has the keyspace ``default``, which would otherwise lose its strict quorum, quota and history in a recovery.
-Any other keyspace keeps its settings.
+It also gets the backup's indexes. Any other keyspace keeps its settings and its indexes.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,6 +12,7 @@ from kvbus.backup.manifest import Manifest
 from kvbus.backup.survey import Survey
 from kvbus.backup.targets import Target, creation_fields
 from kvbus.core.history import HISTORY_MS, TOO_MANY_PARTITIONS, find_history_conflict
+from kvbus.core.indexes.setting import INDEXES, MAX_INDEXES, find_index_conflict
 from kvbus.core.keyspace import ALL_PARTITIONS, Keyspace
 from kvbus.core.keyspace_settings import LIMIT_SETTINGS, higher_limits, non_default_settings, option_words
 from kvbus.core.quorum import DEFAULT_QUORUM, is_same_quorum
@@ -59,7 +60,23 @@ def with_settings(target: Target, manifest: Manifest, survey: Survey, warn: Call
         warn(f"keyspace {name} gets the settings in the backup: {' '.join(option_words(new_settings))}")
         target = target._replace(new_settings=new_settings)
     _report_differences(target, manifest, survey, warn)
+    if target.needs_setup and target.backup.indexes and (conflict := _index_conflict(target, survey)):
+        warn(f"keyspace {name} does not get the indexes in the backup: {conflict}")
+        target = target._replace(backup=replace(target.backup, indexes=()))
     return target
+
+
+def _index_conflict(target: Target, survey: Survey) -> str | None:
+    """Describe why a keyspace cannot get the indexes in the backup, or return None."""
+    existing = survey.keyspaces.get(target.name, {})
+    if len({*existing.get(INDEXES, ()), *target.backup.indexes}) > MAX_INDEXES:
+        return f"together with its own, it would have more than {MAX_INDEXES}"
+    return find_index_conflict(
+        target.backup.mode,
+        is_typed=bool(existing.get("typed")),
+        quota_bytes=existing.get("quota_bytes", 0),
+        partitions=survey.partitions,
+    )
 
 
 def _missing_settings(target: Target, manifest: Manifest, survey: Survey) -> dict[str, object]:
@@ -79,7 +96,7 @@ def _missing_settings(target: Target, manifest: Manifest, survey: Survey) -> dic
     is_typed = bool(existing.get("typed"))
     if is_typed:
         settings.pop("conflicts", None)
-    if existing.get(HISTORY_MS):
+    if existing.get(HISTORY_MS) or existing.get(INDEXES):
         settings.pop("quota_bytes", None)
     if find_history_conflict(backup.mode, is_typed=is_typed, quota_bytes=existing.get("quota_bytes", 0)):
         settings.pop(HISTORY_MS, None)
