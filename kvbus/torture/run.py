@@ -16,8 +16,11 @@ from kvbus.torture.liveness.scenario import LivenessScenario
 from kvbus.torture.overload_scenario import OVERLOAD_GRACE_SECONDS, OverloadScenario
 from kvbus.torture.plan import LIVENESS, OVERLOAD, SWARM, SWARM_THEMES, Plan
 from kvbus.torture.swarm.feed import FEED_KEYSPACE
+from kvbus.torture.swarm.indexes import INDEXED_KEYSPACE
 from kvbus.torture.swarm.scenario import SwarmScenario
 
+_OWN_KEYSPACES = {"feed": FEED_KEYSPACE, "indexes": INDEXED_KEYSPACE}
+"""The workloads that have a keyspace of their own."""
 _GRACE_SECONDS = 4.0
 """The tombstone grace period. It is short so that tombstone garbage collection runs during the faults."""
 _PRUNABLE_ACTORS = 1
@@ -51,10 +54,11 @@ class Result:
 def run_plan(plan: Plan, *, watch: Callable[[World], object] = lambda world: None) -> Result:
     """Run a plan and check the result. ``watch`` receives the simulated cluster before the run starts."""
     is_swarm, is_overload = plan.theme in SWARM_THEMES, plan.theme == OVERLOAD
+    own_keyspaces = [keyspace for workload, keyspace in _OWN_KEYSPACES.items() if workload in plan.workloads]
     world = World(
         plan.nodes, seed=plan.seed, replicas=plan.replicas, partitions=plan.partitions,
         raft_groups=min(plan.raft_groups, plan.partitions), grows=is_swarm, copysets=plan.copysets,
-        keyspaces=_keyspaces(plan) | ({FEED_KEYSPACE.name: FEED_KEYSPACE} if "feed" in plan.workloads else {}),
+        keyspaces=_keyspaces(plan) | {each.name: each for each in own_keyspaces},
         storage=replace(
             STORAGE, max_load_bytes=_max_load_bytes(plan), sync=plan.sync, has_tiny_levels=plan.tiny_levels
         ),

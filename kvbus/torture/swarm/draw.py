@@ -94,13 +94,15 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
-    # The bank, the typed workload and the feed have their own random streams too.
+    # The bank, the typed workload, the feed and the indexes have their own random streams too.
     if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "bank"))
     if Random(f"typed {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "typed"))
     if plan.mode != "ap" and Random(f"feed {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "feed"))
+    if plan.mode != "ap" and Random(f"indexes {seed}").random() < 0.9:
+        plan = replace(plan, workloads=(*plan.workloads, "indexes"))
     has_registers = plan.mode != "ap" and "registers" in plan.workloads
     if Random(f"direct gets {seed}").random() < (0.7 if has_registers else 0.3):
         plan = replace(plan, workloads=(*plan.workloads, "direct_gets"))
@@ -111,9 +113,9 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
 def _draw_workloads(rng: Random) -> tuple[str, ...]:
     """Choose each workload with probability 1/2, but add the "touches" workload exactly when "ttls" is chosen.
 
-    The bank, the typed workload, the direct gets, the retried writes, the hot key and the feed are added later.
+    The other workloads in ``separate`` are added later.
     """
-    separate = ("touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key", "feed")
+    separate = ("touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key", "feed", "indexes")
     chosen = tuple(name for name in WORKLOADS if name not in separate and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 

@@ -29,6 +29,7 @@ from kvbus.torture.swarm.bank import BANK_KEYSPACE, Bank
 from kvbus.torture.swarm.counters import Counters
 from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.feed import Feed
+from kvbus.torture.swarm.indexes import IndexedTickets
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.preset_clients import PresetClients, RegisterClients, SetClients
@@ -152,6 +153,7 @@ class SwarmScenario:
         self._errors = (*_EXPECTED_ERRORS, "corrupt") if plan.has_fault("corrupt_table") else _EXPECTED_ERRORS
         self._bank: Bank | None = None
         self._feed: Feed | None = None
+        self._indexed: IndexedTickets | None = None
         self._switching: Switching | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
@@ -195,6 +197,9 @@ class SwarmScenario:
         if "feed" in plan.workloads:
             self._feed = Feed(world, self._clients, Random(f"feed clients {plan.seed}"), plan.rate / 2)
             self._feed.start(self._end)
+        if "indexes" in plan.workloads:
+            self._indexed = IndexedTickets(world, self._clients, Random(f"index clients {plan.seed}"), plan.rate / 2)
+            self._indexed.start(self._end)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
@@ -312,6 +317,8 @@ class SwarmScenario:
             verdicts.append(self._watcher.verdict())
         if self._feed is not None:
             verdicts.append(self._feed.verdict(clocks_are_right=clocks_are_right))
+        if self._indexed is not None:
+            verdicts.append(self._indexed.verdict())
         return _one_per_checker(verdicts)
 
     def _swarm_operations(self) -> tuple[Operation, ...]:
