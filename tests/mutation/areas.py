@@ -51,6 +51,19 @@ AREAS = {
             "sim/keyspaces/test_feed_with_other_features.py",
         ),
     ),
+    "indexes": Area(
+        files=(
+            *_in("kvbus/core/indexes", "definition encoding query"),
+            *_in("modes/kvbus_modes/cp/indexes", "builder empty_ranges maintenance reads records"),
+            "modes/kvbus_modes/cp/requests/index_queries.py",
+            "kvbus/cluster/index_changes.py",
+        ),
+        tests=(
+            "unit/core/test_index_encoding.py",
+            *_in("sim/cp", "test_index_queries test_index_faults"),
+            "sim/keyspaces/test_indexes_with_other_features.py",
+        ),
+    ),
     "ap": Area(
         files=(
             *_in("modes/kvbus_modes/ap/versions", "context removals siblings"),
