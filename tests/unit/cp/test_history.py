@@ -10,7 +10,7 @@ from kvbus.core.history_positions import is_anchored
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
 from kvbus_modes.cp.raft import history_retention
-from kvbus_modes.cp.raft.entries import Change
+from kvbus_modes.cp.raft.entries import Change, at_change_time
 from kvbus_modes.cp.raft.history import Histories, Marker, _check_position
 from kvbus_modes.cp.raft.history_retention import HistoryRetention
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
@@ -38,6 +38,7 @@ class Leader:
             topology=topology,
             keyspaces={"default": KEYSPACE, "other": OTHER},
             all_support=lambda feature: True,
+            upper_bound_ms=lambda wall_ms: None,
             confirmed_ms=lambda wall_ms: wall_ms - self.unconfirmed_ms,
         )
         store = group_store(self.engine, [KEYSPACE, OTHER], topology)
@@ -120,6 +121,38 @@ def test_record_stays_until_its_retention_has_certainly_passed():
     assert [leader.maintain(KEEP_MS), leader.maintain(1000)] == [0, 1]
     leader.apply()
     assert (leader.keys(), leader.marker().floor) == ([], leader.group.log.last_index - 1)
+
+
+@pytest.mark.parametrize(("is_supported", "error_ms"), [(True, 5000), (False, 0)])
+def test_record_has_the_latest_possible_time_if_every_replica_records_that(is_supported, error_ms):
+    leader = recording()
+    leader.context.upper_bound_ms, leader.context.all_support = lambda time_ms: time_ms + 5000, lambda _: is_supported
+    for value in (b"value", None):
+        entry = Change([HEAD + b"key"], [value], [None], leader.wall_ms).encode()
+        leader.replica.propose(*leader.histories.stamp([entry], leader.wall_ms))
+    position, page = leader.marker().started_ms % (1 << 20), HistoryPage(1 << 20)
+    leader.apply()
+    leader.histories.read(KEYSPACE, {GROUP: position}, b"", page)
+    assert (page.values, page.times_ms) == ([b"value", None], [leader.wall_ms + error_ms] * 2)
+
+
+def test_expected_revision_is_not_taken_for_a_change_time():
+    entry = Change([HEAD + b"key"], [b"value"], [b"\xfe" * 8], NOW_MS).encode()
+    assert at_change_time(entry, entry) == entry
+
+
+def test_record_from_the_future_stays_for_the_retention_that_the_leaders_measure():
+    leader = recording()
+    leader.replica.propose(Change([HEAD + b"future"], [b""], [None], 2 * NOW_MS).encode())
+    leader.apply()
+    kept = []
+    for after_ms in (1000, KEEP_MS - 1000, None, 1000, 1000):
+        if after_ms is None:
+            leader.retention = HistoryRetention(leader.context, leader.histories, pytest.fail)
+        assert leader.maintain(after_ms or KEEP_MS) == 1
+        leader.apply()
+        kept.append(len(leader.keys()))
+    assert kept == [1, 1, 1, 1, 0]
 
 
 def test_long_backlog_is_trimmed_in_steps_without_a_pause(monkeypatch):
