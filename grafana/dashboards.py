@@ -151,6 +151,13 @@ def load() -> Dashboard:
             unit="s",
         ),
         graph(
+            "Archive age by keyspace",
+            "Age of the latest state that can be restored. A keyspace without writes is archived once a minute. "
+            "The panel is empty unless kvbus backup --follow has run.",
+            {"{{keyspace}}": "time() - max by (keyspace) (kvbus_last_archive_timestamp_seconds > 0)"},
+            unit="s",
+        ),
+        graph(
             "Background CPU by kind",
             "Share of one CPU that the event loop spends on background work, averaged over the nodes.",
             {"{{kind}}": "avg by (kind) (rate(kvbus_background_cpu_seconds_total[rate]))"},

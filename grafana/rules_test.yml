@@ -604,6 +604,24 @@ tests:
           - labels: ALERTS{alertname="KvbusBackupTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue"}
             value: 1
 
+  - name: a follower stops, the node restarts, and the follower resumes
+    interval: 1m
+    input_series:
+      - { series: 'kvbus_build_info{job="kv", instance="n1", cluster="blue"}', values: "1x40" }
+      - series: 'kvbus_last_archive_timestamp_seconds{job="kv", instance="n1", keyspace="app"}'
+        values: "0+60x10 600x2 0x15 1800+60x10"
+      - { series: 'kvbus_last_archive_timestamp_seconds{job="kv", instance="n1", keyspace="unfollowed"}', values: "0x40" }
+      - series: 'kvbus_last_archive_timestamp_seconds{job="kv", instance="n1", keyspace="dropped"}'
+        values: "0+60x5 stale"
+    promql_expr_test:
+      - { eval_time: 15m, expr: ALERTS }
+      - eval_time: 17m
+        expr: ALERTS{alertstate="firing"}
+        exp_samples:
+          - labels: ALERTS{alertname="KvbusArchiveTooOld", alertstate="firing", severity="warning", job="kv", cluster="blue", keyspace="app"}
+            value: 1
+      - { eval_time: 32m, expr: ALERTS }
+
   - name: scheduled backups fail from the start, and then one succeeds
     interval: 1m
     input_series:

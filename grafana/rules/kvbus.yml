@@ -33,6 +33,10 @@ groups:
         expr: >-
           max by (job, namespace, cluster) (kvbus_last_backup_timestamp_seconds
           * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
+      - record: job_keyspace:kvbus_last_archive_timestamp_seconds:max
+        expr: >-
+          max by (job, namespace, cluster, keyspace) (kvbus_last_archive_timestamp_seconds
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last) > 0
       # The members that most nodes consider down according to gossip, or to which no responding node has a link.
       - record: job_member:kvbus_member_down:most
         expr: >-
@@ -357,6 +361,17 @@ groups:
         annotations:
           summary: "The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago."
           runbook: docs/operations/runbooks.md#kvbusbackuptooold
+
+      # A cluster without a follower never alerts. Nodes export the metric only while the keyspace has a history.
+      - alert: KvbusArchiveTooOld
+        expr: >-
+          time() - last_over_time(job_keyspace:kvbus_last_archive_timestamp_seconds:max[30d]) > 300
+          and on (job, namespace, cluster, keyspace) (kvbus_last_archive_timestamp_seconds
+          * on (job, namespace, instance) group_left (cluster) instance:kvbus_cluster:last)
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive of {{ $labels.keyspace }} in {{ $labels.cluster }} is {{ $value | humanizeDuration }} old."
+          runbook: docs/operations/runbooks.md#kvbusarchivetooold
 
       # kvbus init --backup-to writes the first series to backups.yml. A cluster without a schedule never alerts.
       - alert: KvbusBackupMissing

@@ -43,6 +43,7 @@ FAMILIES = {
     "kvbus_repaired_records": "counter",
     "kvbus_filling": "gauge",
     "kvbus_last_backup_timestamp_seconds": "gauge",
+    "kvbus_last_archive_timestamp_seconds": "gauge",
     "kvbus_read_repairs": "counter",
     "kvbus_hints_pending": "gauge",
     "kvbus_fallback_partitions": "gauge",
