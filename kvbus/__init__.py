@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from kvbus.client import (
         AsyncClient,
         AsyncCollection,
+        AsyncIndex,
         AsyncLock,
         AsyncMirror,
         AsyncTransaction,
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
         Collection,
         Entry,
         GetReply,
+        Index,
         InvalidValue,
         Item,
         ItemChange,
@@ -79,6 +81,7 @@ __version__ = "0.11.0"
 __all__ = [
     "AsyncClient",
     "AsyncCollection",
+    "AsyncIndex",
     "AsyncLock",
     "AsyncMirror",
     "AsyncTransaction",
@@ -94,6 +97,7 @@ __all__ = [
     "Entry",
     "GetReply",
     "HistoryLost",
+    "Index",
     "IndexNotReady",
     "Internal",
     "InvalidValue",

@@ -24,10 +24,12 @@ if TYPE_CHECKING:
     from kvbus.client.collection.view import Entry, Item, ItemChange, Page
     from kvbus.client.failures import InvalidValue, LockLost, LockTimeout, Siblings, Unreachable
     from kvbus.client.layers.collection import AsyncCollection
+    from kvbus.client.layers.index import AsyncIndex
     from kvbus.client.layers.mirror import AsyncMirror
     from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.collection import Collection
+    from kvbus.client.sync.index import Index
     from kvbus.client.sync.lock import Lock
     from kvbus.client.sync.mirror import Mirror
     from kvbus.client.sync.transaction import Transaction
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AsyncClient",
     "AsyncCollection",
+    "AsyncIndex",
     "AsyncLock",
     "AsyncMirror",
     "AsyncTransaction",
@@ -44,6 +47,7 @@ __all__ = [
     "Collection",
     "Entry",
     "GetReply",
+    "Index",
     "InvalidValue",
     "Item",
     "ItemChange",
@@ -70,6 +74,8 @@ _MODULES = {
     "Client": "kvbus.client.sync.client",
     "AsyncCollection": "kvbus.client.layers.collection",
     "Collection": "kvbus.client.sync.collection",
+    "AsyncIndex": "kvbus.client.layers.index",
+    "Index": "kvbus.client.sync.index",
     "ChangeBatch": "kvbus.client.api.feed",
     "Entry": "kvbus.client.collection.view",
     "Item": "kvbus.client.collection.view",

@@ -2,8 +2,9 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from copy import copy
+from typing import Any
 
-from kvbus.client.api.scan import Scan
+from kvbus.client.api.scan import Progress
 from kvbus.client.replies import Fields, ScanEntry
 
 
@@ -16,8 +17,9 @@ class AsyncEntries(AsyncIterator[ScanEntry]):
     _unread: Iterator[ScanEntry] = iter(())
     _is_closed = _is_fetching = False
 
-    def __init__(self, scan: Scan, next_page: Callable[[Scan], Awaitable[list[ScanEntry]]]) -> None:
-        self._scan, self._next_page = scan, next_page
+    def __init__[S: Progress](self, scan: S, next_page: Callable[[S], Awaitable[list[ScanEntry]]]) -> None:
+        self._scan: Progress = scan
+        self._next_page: Callable[[Any], Awaitable[list[ScanEntry]]] = next_page
 
     @property
     def degraded(self) -> bool:

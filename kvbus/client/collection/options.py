@@ -45,6 +45,7 @@ ACCEPTED_OPTIONS = {
     "items": _SCAN_OPTIONS | {"page_keys"},
     "keys": READ_OPTIONS - _REPORTS,
     "count": READ_OPTIONS - _REPORTS,
+    "index": READ_OPTIONS - _REPORTS,
     "clear": DELETE_OPTIONS - _REPORTS,
     "watch": frozenset({"initial", "beat_s", "wait_for_cluster"}),
 }

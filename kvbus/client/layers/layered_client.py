@@ -6,12 +6,14 @@ from typing import Any, overload
 from kvbus.client.aio.lock import AsyncLock
 from kvbus.client.aio.operations import AsyncOperations
 from kvbus.client.api.lease import lock_settings, with_permits
-from kvbus.client.api.procedures import Caller
+from kvbus.client.api.procedures import Caller, sleep
 from kvbus.client.api.requests import Text
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
 from kvbus.client.layers.collection import AsyncCollection
 from kvbus.client.layers.semaphore import AsyncSemaphore
+from kvbus.client.layers.stored_index import AsyncStoredIndex
+from kvbus.core.indexes.definition import Definition
 
 
 class AsyncLayeredClient(AsyncOperations):
@@ -81,7 +83,7 @@ class AsyncLayeredClient(AsyncOperations):
         view = View(
             self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
         )
-        return AsyncCollection(self, view)
+        return AsyncCollection(self, view, self._open_index)
 
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
@@ -135,3 +137,8 @@ class AsyncLayeredClient(AsyncOperations):
         self._require_locks()
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return AsyncSemaphore(self._caller, with_permits(settings, size), self._perform)
+
+    def _open_index(self, keyspace: str, definition: Definition) -> AsyncStoredIndex:
+        return AsyncStoredIndex(
+            self, self._caller.clock, lambda seconds: self._perform(sleep(seconds)), keyspace, definition
+        )

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any, overload
 
 from kvbus.client.api.lease import lock_settings, with_permits
-from kvbus.client.api.procedures import Caller
+from kvbus.client.api.procedures import Caller, sleep
 from kvbus.client.api.requests import Text
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
@@ -13,6 +13,8 @@ from kvbus.client.sync.collection import Collection
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import Operations
 from kvbus.client.sync.semaphore import Semaphore
+from kvbus.client.sync.stored_index import StoredIndex
+from kvbus.core.indexes.definition import Definition
 
 
 class LayeredClient(Operations):
@@ -82,7 +84,7 @@ class LayeredClient(Operations):
         view = View(
             self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
         )
-        return Collection(self, view)
+        return Collection(self, view, self._open_index)
 
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
@@ -132,3 +134,8 @@ class LayeredClient(Operations):
         self._require_locks()
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return Semaphore(self._caller, with_permits(settings, size), self._perform)
+
+    def _open_index(self, keyspace: str, definition: Definition) -> StoredIndex:
+        return StoredIndex(
+            self, self._caller.clock, lambda seconds: self._perform(sleep(seconds)), keyspace, definition
+        )
