@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import NotRequired, TypedDict, cast
 
 from kvbus.core.capabilities import Capabilities, keeps_siblings, keyspace_capabilities
-from kvbus.errors import UnknownKeyspace
+from kvbus.errors import UnknownKeyspace, Unsupported
 
 type _Fields = Mapping[str, object]
 _QUOTED_CHARACTERS = 64
@@ -81,6 +81,13 @@ class ClusterFacts:
     @property
     def limits(self) -> Limits:
         return cast("Limits", self._hello["limits"])
+
+    @property
+    def time_ms(self) -> int:
+        """The cluster time of the reply, in milliseconds since 1970."""
+        if "time_ms" not in self._hello:
+            raise Unsupported("a node runs version 0.11.0, which does not report the cluster time; upgrade all nodes")
+        return cast("int", self._hello["time_ms"])
 
     def keyspace(self, name: str) -> KeyspaceFacts:
         """Return a keyspace, or raise ``UnknownKeyspace``."""
