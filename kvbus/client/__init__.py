@@ -22,42 +22,55 @@ if TYPE_CHECKING:
     from kvbus.client.api.lease import lock_value
     from kvbus.client.collection.keys import Key
     from kvbus.client.collection.view import Entry, Item, ItemChange, Page
-    from kvbus.client.failures import InvalidValue, LockLost, LockTimeout, Siblings, Unreachable
+    from kvbus.client.failures import InvalidValue, LeaseLost, LockLost, LockTimeout, Siblings, Unreachable
+    from kvbus.client.jobs.results import QueueStats
     from kvbus.client.layers.collection import AsyncCollection
     from kvbus.client.layers.index import AsyncIndex
+    from kvbus.client.layers.job import AsyncFailedJob, AsyncJob
     from kvbus.client.layers.mirror import AsyncMirror
+    from kvbus.client.layers.queue import AsyncQueue
     from kvbus.client.replies import GetReply, PutReply, ScanEntry, TxnConflict, TxnReply, UpdateReply
     from kvbus.client.sync.client import Client
     from kvbus.client.sync.collection import Collection
     from kvbus.client.sync.index import Index
+    from kvbus.client.sync.job import FailedJob, Job
     from kvbus.client.sync.lock import Lock
     from kvbus.client.sync.mirror import Mirror
+    from kvbus.client.sync.queue import Queue
     from kvbus.client.sync.transaction import Transaction
     from kvbus.core.typed.values import TypedValue
 
 __all__ = [
     "AsyncClient",
     "AsyncCollection",
+    "AsyncFailedJob",
     "AsyncIndex",
+    "AsyncJob",
     "AsyncLock",
     "AsyncMirror",
+    "AsyncQueue",
     "AsyncTransaction",
     "ChangeBatch",
     "Client",
     "Collection",
     "Entry",
+    "FailedJob",
     "GetReply",
     "Index",
     "InvalidValue",
     "Item",
     "ItemChange",
+    "Job",
     "Key",
+    "LeaseLost",
     "Lock",
     "LockLost",
     "LockTimeout",
     "Mirror",
     "Page",
     "PutReply",
+    "Queue",
+    "QueueStats",
     "ScanEntry",
     "Siblings",
     "Transaction",
@@ -93,6 +106,14 @@ _MODULES = {
     "lock_value": "kvbus.client.api.lease",
     "PutReply": "kvbus.client.replies",
     "ScanEntry": "kvbus.client.replies",
+    "AsyncJob": "kvbus.client.layers.job",
+    "AsyncFailedJob": "kvbus.client.layers.job",
+    "AsyncQueue": "kvbus.client.layers.queue",
+    "Job": "kvbus.client.sync.job",
+    "FailedJob": "kvbus.client.sync.job",
+    "Queue": "kvbus.client.sync.queue",
+    "QueueStats": "kvbus.client.jobs.results",
+    "LeaseLost": "kvbus.client.failures",
     "Siblings": "kvbus.client.failures",
     "AsyncTransaction": "kvbus.client.aio.transaction",
     "Transaction": "kvbus.client.sync.transaction",

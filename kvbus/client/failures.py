@@ -2,7 +2,21 @@
 
 from collections.abc import Sequence
 
-from kvbus.errors import BadRequest, ClientError, KvbusError, Overloaded, Unsupported
+from kvbus.errors import (
+    BadRequest,
+    ClientError,
+    KvbusError,
+    Overloaded,
+    TooLarge,
+    Unauthorized,
+    UnknownKeyspace,
+    UnknownOp,
+    Unsupported,
+    WrongType,
+)
+
+PERMANENT = (BadRequest, TooLarge, Unauthorized, UnknownKeyspace, UnknownOp, Unsupported, WrongType)
+"""The errors that waiting does not fix."""
 
 
 class Siblings(KvbusError):
@@ -59,6 +73,10 @@ class LockTimeout(KvbusError):
 
 class LockLost(KvbusError):
     """A lock expired or could not be renewed in time, so another client may hold it."""
+
+
+class LeaseLost(KvbusError):
+    """A worker no longer has its job, because another worker has claimed it or it was removed. Nothing was written."""
 
 
 def rejected_field(error: ClientError) -> str | None:

@@ -5,8 +5,10 @@ import os
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import Context
 from inspect import isawaitable
 from typing import Any, Unpack, cast, overload
+from uuid import UUID
 
 from kvbus.client.aio.futures import FutureOperation, ReplyFuture
 from kvbus.client.aio.lock import AsyncLock
@@ -60,7 +62,7 @@ class AsyncDriver(DefaultOptions):
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
-        id: Text,
+        id: Text | UUID,
         fence: AsyncLock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T | None: ...
@@ -70,7 +72,7 @@ class AsyncDriver(DefaultOptions):
         self,
         fn: Callable[[AsyncTransaction], T],
         *,
-        id: Text,
+        id: Text | UUID,
         fence: AsyncLock | None = None,
         **options: Unpack[TransactOptions],
     ) -> T | None: ...
@@ -80,7 +82,7 @@ class AsyncDriver(DefaultOptions):
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T]],
         *,
-        id: Text,
+        id: Text | UUID,
         result_type: object,
         exact: bool = True,
         fence: AsyncLock | None = None,
@@ -92,7 +94,7 @@ class AsyncDriver(DefaultOptions):
         self,
         fn: Callable[[AsyncTransaction], T],
         *,
-        id: Text,
+        id: Text | UUID,
         result_type: object,
         exact: bool = True,
         fence: AsyncLock | None = None,
@@ -103,7 +105,7 @@ class AsyncDriver(DefaultOptions):
         self,
         fn: Callable[[AsyncTransaction], Awaitable[T] | T],
         *,
-        id: Text | None = None,
+        id: Text | UUID | None = None,
         result_type: object = None,
         exact: bool = True,
         fence: AsyncLock | None = None,
@@ -168,6 +170,15 @@ class AsyncDriver(DefaultOptions):
 
     def _require_locks(self) -> None:
         """Do nothing, because a task can renew a lock in a simulated cluster too."""
+
+    def _perform_later(self, seconds: float, procedure: Procedure[None]) -> Callable[[], object]:
+        """Start a procedure in the background after a delay, and return the function that prevents or stops it."""
+        loop, tasks = asyncio.get_running_loop(), list[asyncio.Task[None]]()
+        # The procedure is no part of the caller's request, so it must not inherit its context, such as its trace.
+        timer = loop.call_later(
+            seconds, lambda: tasks.append(loop.create_task(self._perform(procedure))), context=Context()
+        )
+        return lambda: [each.cancel() for each in (timer, *tasks)]
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process

@@ -3,8 +3,10 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from threading import Timer
 from time import sleep
 from typing import Any, Unpack, cast, overload
+from uuid import UUID
 
 from kvbus.client.api.batch_errors import CHUNK, NOT_SENT, is_unreachable
 from kvbus.client.api.feed import ChangeBatch, ChangeFeed
@@ -49,7 +51,12 @@ class Driver(DefaultOptions, ABC):
 
     @overload
     def transact[T](
-        self, fn: Callable[[Transaction], T], *, id: Text, fence: Lock | None = None, **options: Unpack[TransactOptions]
+        self,
+        fn: Callable[[Transaction], T],
+        *,
+        id: Text | UUID,
+        fence: Lock | None = None,
+        **options: Unpack[TransactOptions],
     ) -> T | None: ...
 
     @overload
@@ -57,7 +64,7 @@ class Driver(DefaultOptions, ABC):
         self,
         fn: Callable[[Transaction], T],
         *,
-        id: Text,
+        id: Text | UUID,
         result_type: object,
         exact: bool = True,
         fence: Lock | None = None,
@@ -68,7 +75,7 @@ class Driver(DefaultOptions, ABC):
         self,
         fn: Callable[[Transaction], T],
         *,
-        id: Text | None = None,
+        id: Text | UUID | None = None,
         result_type: object = None,
         exact: bool = True,
         fence: Lock | None = None,
@@ -82,8 +89,8 @@ class Driver(DefaultOptions, ABC):
 
         Args:
             fn: A function that receives a :class:`~kvbus.Transaction`.
-            id: An idempotency key of at most 64 bytes. If you repeat the call with the same ``id`` and tag within an
-                hour, the writes are applied only once.
+            id: An idempotency key of at most 64 bytes, or a UUID, which stands for its text. If you repeat the call
+                with the same ``id`` and tag within an hour, the writes are applied only once.
             result_type: The type of the result of ``fn``, as in :meth:`collection`. The result is then stored with the
                 writes, and a repeated call returns it too. This needs ``id``, and the placement ``tags`` or ``one``.
             exact: Whether a stored result must come back equal, as in :meth:`collection`.
@@ -99,6 +106,7 @@ class Driver(DefaultOptions, ABC):
             RuntimeError: ``fn`` has read a key, and then written it through the client instead of the transaction.
             InvalidValue: The result does not fit ``result_type``. Nothing was written.
             LockLost: The lock ``fence`` has expired, was released or has another holder. Nothing was written.
+            LeaseLost: ``fn`` has acknowledged a job that this worker no longer has. Nothing was written.
             TxnConflict: Competing writes used up the deadline. Nothing was written.
             RequestTimeout: The outcome is unknown. The writes may still be applied, but only all together.
             ClientError: The operation failed for another reason.
@@ -234,6 +242,15 @@ class Driver(DefaultOptions, ABC):
 
     def _sleep(self, seconds: float) -> None:
         (sleep if self._simulation is None else self._simulation.sleep)(seconds)
+
+    def _perform_later(self, seconds: float, procedure: Procedure[None]) -> Callable[[], object]:
+        """Start a procedure in the background after a delay, and return the function that prevents its start."""
+        if self._simulation is not None:
+            return self._simulation.perform_later(seconds, procedure)
+        timer = Timer(seconds, self._perform, [procedure])
+        timer.name, timer.daemon = "kvbus-lease", True
+        timer.start()
+        return timer.cancel
 
     def _require_locks(self) -> None:
         self._require_real_cluster("locks")

@@ -5,15 +5,23 @@ from collections.abc import Callable
 from typing import Any, overload
 
 from kvbus.client.api.lease import lock_settings, with_permits
+from kvbus.client.api.options import TRANSACT_OPTIONS, resolve_params
 from kvbus.client.api.procedures import Caller, sleep
 from kvbus.client.api.requests import Text
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
+from kvbus.client.jobs.cluster_time import RecentHello
+from kvbus.client.jobs.producer import Producer
+from kvbus.client.jobs.records import due_index
+from kvbus.client.jobs.settings import queue_settings
 from kvbus.client.sync.collection import Collection
+from kvbus.client.sync.job import Runner
 from kvbus.client.sync.lock import Lock
 from kvbus.client.sync.operations import Operations
+from kvbus.client.sync.queue import Queue
 from kvbus.client.sync.semaphore import Semaphore
 from kvbus.client.sync.stored_index import StoredIndex
+from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.indexes.definition import Definition
 
 
@@ -23,6 +31,7 @@ class LayeredClient(Operations):
     def __init__(self, caller: Caller) -> None:
         super().__init__(caller)
         self._collection_registry = Registry()
+        self._recent_hello = RecentHello()
 
     @overload
     def collection[T](
@@ -85,6 +94,61 @@ class LayeredClient(Operations):
             self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
         )
         return Collection(self, view, self._open_index)
+
+    @overload
+    def queue[T](
+        self,
+        prefix: str,
+        value_type: type[T],
+        *,
+        lease_ms: int = 30_000,
+        max_attempts: int = 5,
+        keyspace: str | None = None,
+        exact: bool = True,
+    ) -> Queue[T]: ...
+
+    @overload
+    def queue(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        lease_ms: int = 30_000,
+        max_attempts: int = 5,
+        keyspace: str | None = None,
+        exact: bool = True,
+    ) -> Queue[Any]: ...
+
+    def queue(
+        self,
+        prefix: str,
+        value_type: object = object,
+        *,
+        lease_ms: int = 30_000,
+        max_attempts: int = 5,
+        keyspace: str | None = None,
+        exact: bool = True,
+    ) -> Queue[Any]:
+        """Return a durable job queue (CP keyspaces only). Threads or tasks that share it also share its polls.
+
+        Args:
+            prefix: The prefix of the jobs' keys, such as ``"mail/"``. No collection may have the same one.
+            value_type: The type of the jobs' values, as in :meth:`collection`.
+            lease_ms: The time in milliseconds after which another worker gets a job whose worker has stopped renewing
+                it. It must be at least 5,000.
+            max_attempts: The number of claims after which an unfinished job is set aside.
+            keyspace: The keyspace to use instead of the client's default.
+            exact: Whether a put raises ``InvalidValue`` unless the value reads back equal.
+
+        Raises:
+            ValueError: A setting is out of range, or one of the client's collections would include the jobs.
+        """
+        params = resolve_params(self._defaults, {"keyspace": keyspace}, TRANSACT_OPTIONS, "queue")
+        settings, codec = queue_settings(prefix, params, lease_ms, max_attempts), JsonCodec[Any](value_type, exact)
+        self._collection_registry.add(params.keyspace, prefix, hash_tag=True, owns_prefix=False, is_queue=True)
+        runner = Runner(self._caller, self._perform, self._perform_later)
+        index = self._open_index(params.keyspace, due_index(prefix))
+        return Queue(self, runner, index, Producer(self._caller, settings, codec, self._recent_hello), codec)
 
     def lock(
         self, name: Text, *, ttl_ms: int, timeout_ms: int | None = None, value: Text = b"", keyspace: str | None = None
