@@ -86,11 +86,9 @@ class ChangeTable:
 
     def read(self, written: WrittenKeys) -> Page:
         """Return one of the pages that :meth:`finish` has named. Its rows have no revisions."""
-        page = Page()
         with self._database.locked() as connection:
-            for key, value, expiry_ms in connection.execute(_PUTS, written):
-                page.add(key, value, expiry_ms)
-        return page
+            keys, values, expiries_ms = zip(*connection.execute(_PUTS, written), strict=True)
+        return Page([*keys], [*values], [*expiries_ms], [0] * len(keys))
 
     def close(self) -> None:
         """Free the temporary file."""

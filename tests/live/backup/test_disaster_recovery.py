@@ -6,7 +6,6 @@ that backup also runs after every step.
 
 import json
 import os
-import re
 import shlex
 import subprocess
 import sys
@@ -18,7 +17,7 @@ from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
 from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
-from tests.programs import run_program
+from tests.live.rehearsals import export, shell, steps
 from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.tier("data")
@@ -26,17 +25,6 @@ pytestmark = pytest.mark.tier("data")
 
 PAGE = CHECKOUT / "docs/operations/disaster-recovery.md"
 KEYS = {b"key%d" % number: b"v" for number in range(10_000)}
-
-
-def steps(folder, ports):
-    """Return each command with its expected output. Only the directory and the ports differ from the page."""
-    text = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL))
-    text = re.sub(r"(?<=--base-port )\d+", lambda found: str(ports[found[0]]), text.replace("/tmp/", f"{folder}/"))
-    return re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", text, re.MULTILINE)
-
-
-def shell(command):
-    return run_program("bash", "-c", command)
 
 
 def interrupt(arguments, client):
@@ -58,11 +46,10 @@ def test_the_rehearsal_runs_as_written_and_loses_no_key(tmp_path, monkeypatch, h
         statuses.append((done.returncode, json.loads(done.stdout).get("degraded")))
 
     try:
-        for command, expected in steps(tmp_path, ports):
+        for command, expected in steps(PAGE.read_text(encoding="utf-8"), tmp_path, ports):
             program, *arguments = shlex.split(os.path.expandvars(command), comments=True)
             if program == "export":
-                name, _, value = command.removeprefix("export ").partition("=")
-                monkeypatch.setenv(name, shell(f"echo {value}").stdout.strip())
+                export(command, monkeypatch)
                 continue
             if "$LOST_AT" in command:
                 with connect("7400") as client:
