@@ -94,7 +94,7 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
     faults += _draw_backups(seed, seconds, faults)
     faults += _draw_switches(plan, faults)
     faults = _draw_file_edits(plan, faults) + faults
-    # The bank, the typed workload, the feed and the indexes have their own random streams too.
+    # The bank, the typed workload, the feed, the indexes and the restores have their own random streams too.
     if plan.mode != "ap" and Random(f"bank {seed}").random() < 0.5:
         plan = replace(plan, workloads=(*plan.workloads, "bank"))
     if Random(f"typed {seed}").random() < 0.5:
@@ -103,6 +103,8 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         plan = replace(plan, workloads=(*plan.workloads, "feed"))
     if plan.mode != "ap" and Random(f"indexes {seed}").random() < 0.9:
         plan = replace(plan, workloads=(*plan.workloads, "indexes"))
+    if plan.mode != "ap" and Random(f"point in time {seed}").random() < 0.9:
+        plan = replace(plan, workloads=(*plan.workloads, "point_in_time"))
     has_registers = plan.mode != "ap" and "registers" in plan.workloads
     if Random(f"direct gets {seed}").random() < (0.7 if has_registers else 0.3):
         plan = replace(plan, workloads=(*plan.workloads, "direct_gets"))
@@ -115,7 +117,9 @@ def _draw_workloads(rng: Random) -> tuple[str, ...]:
 
     The other workloads in ``separate`` are added later.
     """
-    separate = ("touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key", "feed", "indexes")
+    separate = (
+        "touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key", "feed", "indexes", "point_in_time",
+    )  # fmt: skip
     chosen = tuple(name for name in WORKLOADS if name not in separate and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen
 

@@ -32,6 +32,7 @@ from kvbus.torture.swarm.feed import Feed
 from kvbus.torture.swarm.indexes import IndexedTickets
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
 from kvbus.torture.swarm.operator import Operator
+from kvbus.torture.swarm.point_in_time import PointInTime
 from kvbus.torture.swarm.preset_clients import PresetClients, RegisterClients, SetClients
 from kvbus.torture.swarm.restores.whole_cluster import RESTORE_FAULT, ClusterRestore
 from kvbus.torture.swarm.scratch import SCRATCH_FAULTS, Scratch
@@ -154,6 +155,7 @@ class SwarmScenario:
         self._bank: Bank | None = None
         self._feed: Feed | None = None
         self._indexed: IndexedTickets | None = None
+        self._point_in_time: PointInTime | None = None
         self._switching: Switching | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
@@ -200,6 +202,9 @@ class SwarmScenario:
         if "indexes" in plan.workloads:
             self._indexed = IndexedTickets(world, self._clients, Random(f"index clients {plan.seed}"), plan.rate / 2)
             self._indexed.start(self._end)
+        if "point_in_time" in plan.workloads:
+            self._point_in_time = PointInTime(world, self._clients, Random(f"point in time clients {plan.seed}"))
+            self._point_in_time.start(self._end)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
@@ -319,6 +324,8 @@ class SwarmScenario:
             verdicts.append(self._feed.verdict(clocks_are_right=clocks_are_right))
         if self._indexed is not None:
             verdicts.append(self._indexed.verdict())
+        if self._point_in_time is not None:
+            verdicts.append(self._point_in_time.verdict(clocks_are_right=clocks_are_right))
         return _one_per_checker(verdicts)
 
     def _swarm_operations(self) -> tuple[Operation, ...]:
