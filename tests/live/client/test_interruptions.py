@@ -32,6 +32,13 @@ _EVENTS = sys.monitoring.events
 _numbers = count()
 
 
+@pytest.fixture(autouse=True)
+def collected_sockets():
+    """Collect the abandoned sockets while the filters above apply, because their warnings would fail a later test."""
+    yield
+    gc.collect()
+
+
 class Interrupted(BaseException):
     pass
 
