@@ -22,7 +22,6 @@ METRIC = 'kvbus_last_archive_timestamp_seconds{keyspace="app"}'
 def single(tmp_path_factory):
     settings = partitions(4) + '[keyspaces.app]\nmode = "cp"\nhistory_ms = 600000\n'
     with local_cluster(tmp_path_factory.mktemp("single"), nodes=1, settings=settings) as cluster:
-        wait_for(lambda: as_json(cluster, "backup", cluster.folder / "first") and archived(cluster.folder / "first"))
         yield cluster
 
 

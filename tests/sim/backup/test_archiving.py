@@ -8,6 +8,7 @@ from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.history import RECOVERY
 from kvbus.core.topology.features import FEATURES
+from tests.sim.support.backups import perform
 from tests.sim.support.followed_cluster import FollowedCluster
 from tests.sim.support.node_requests import ask
 from tests.sim.support.old_members import run_old_version
@@ -54,6 +55,13 @@ def test_backups_alone_cover_all_times_since_the_oldest(tmp_path, placement):
     assert to_ms >= cluster.manifests[2].ended_at_ms
     assert (cluster.warnings, cluster.problems()) == ([], [])
     assert cluster.reported_ms() == 0, "a nightly backup must not arm the alert of a follower"
+
+
+def test_backup_waits_for_a_history_that_has_just_been_enabled(tmp_path):
+    cluster = FollowedCluster(tmp_path, history_ms=0)
+    assert ask(cluster.world, "n1", "admin.keyspace", name="app", history_ms=60_000)["ok"]
+    perform(cluster.world, cluster.full_backup())
+    assert cluster.manifests[0].keyspaces["app"].cut
 
 
 def test_trimmed_history_begins_a_new_period_after_the_next_backup(single):
