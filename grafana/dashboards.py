@@ -158,6 +158,19 @@ def load() -> Dashboard:
             unit="s",
         ),
         graph(
+            "Size by index",
+            "Approximate size of all replicas of each index. The panel is empty while no keyspace has an index.",
+            {"{{keyspace}} {{index}}": "sum by (keyspace, index) (kvbus_index_bytes)"},
+            unit="bytes",
+            stacked=True,
+        ),
+        graph(
+            "Progress by index",
+            "Share of each index that the slowest node has built. Queries can fail until it reaches 100%.",
+            {"{{keyspace}} {{index}}": "min by (keyspace, index) (kvbus_index_built_ratio)"},
+            unit="percentunit",
+        ),
+        graph(
             "Background CPU by kind",
             "Share of one CPU that the event loop spends on background work, averaged over the nodes.",
             {"{{kind}}": "avg by (kind) (rate(kvbus_background_cpu_seconds_total[rate]))"},

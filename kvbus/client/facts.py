@@ -33,6 +33,7 @@ class KeyspaceFacts:
         settings: The keyspace's entry in the reply, which omits the settings that have their default.
         replicas: The replication factor.
         own_value_bytes: The keyspace's own limit for a value, or None if the limit of the nodes applies.
+        indexes: The definitions of the keyspace's indexes.
         is_paused: Whether a switch of modes has paused the keyspace.
     """
 
@@ -45,6 +46,7 @@ class KeyspaceFacts:
         self.is_typed = settings.get("typed") is True
         self.is_last_write_wins = settings.get("conflicts") == "newest"
         self.has_history = bool(settings.get("history_ms"))
+        self.indexes = cast("Sequence[str]", settings.get("indexes", ()))
         self.is_paused = settings.get("paused") is True
 
     @cached_property

@@ -12,6 +12,7 @@ from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from typing import Any, NamedTuple, cast
 
+from kvbus.core.indexes.setting import INDEXES
 from kvbus.core.keyspace import MAX_VALUE_BYTES
 from kvbus.core.typed.values import TypedValue
 from kvbus.system.byte_text import bytes_for_json
@@ -75,8 +76,8 @@ class CellVersion(Version):
     __slots__ = ()
 
 
-Settings = Mapping[str, str | int]
-"""A keyspace's mode and consistency settings, as the reply to ``hello`` reports them."""
+Settings = Mapping[str, str | int | list[str]]
+"""A keyspace's mode, settings and indexes, as the reply to ``hello`` reports them."""
 
 
 class DumpInfo(NamedTuple):
@@ -311,10 +312,15 @@ def _dump_info(given: object) -> DumpInfo:
 
 
 def _settings(given: object) -> Settings:
-    return {
-        name: _whole_number(value, f"{name} in {DUMP_INFO}") if isinstance(value, Number) else str(value)
-        for name, value in _members(given).items()
-    }
+    return {name: _setting(name, value) for name, value in _members(given).items()}
+
+
+def _setting(name: str, value: object) -> str | int | list[str]:
+    if name != INDEXES:
+        return _whole_number(value, f"{name} in {DUMP_INFO}") if isinstance(value, Number) else str(value)
+    if not isinstance(value, list):
+        raise BadRecord(f"{INDEXES} in {DUMP_INFO} must be an array of definitions; correct or remove the field")
+    return [*map(str, cast("list[object]", value))]
 
 
 def _members(given: object) -> Mapping[str, object]:

@@ -113,7 +113,7 @@ def scan(
         print_stderr(no_match_message(prefix_bytes, ks, "use --ks to select a keyspace"))
     else:
         if values:
-            _print_values(key_labels(keys), results)
+            print_values(key_labels(keys), results)
         else:
             print_rows([(key,) for key in keys], key_labels(keys))
         more = "; stopped at --limit, so there may be more" if len(keys) == limit else ""
@@ -121,7 +121,7 @@ def scan(
     fail_if_degraded(entries.degraded, "the list may be incomplete")
 
 
-def _print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:
+def print_values(labels: Sequence[str], entries: Sequence[ScanEntry]) -> None:
     labelled = list(zip(labels, entries, strict=True))
     headings, rows = ["key", "value"], [[label, text] for label, entry in labelled for text in _texts(entry)]
     if sys.stdout.isatty() and not fits_screen(headings, rows):

@@ -26,6 +26,7 @@ from kvbus.cli.status.findings import (
     restart_warnings,
 )
 from kvbus.cli.status.guarantees import guarantees, known_settings
+from kvbus.cli.status.indexes import draw_indexes, index_reports
 from kvbus.cli.status.keyspace_sizes import SIZE_HEADINGS, history_size, keyspace_size, quota_warnings, stored_text
 from kvbus.cli.status.losses import ClusterLosses
 from kvbus.cli.status.survey import NodeReport, Progress, Survey, survey_cluster
@@ -60,6 +61,9 @@ def status(
         for text, colour in notes:
             print_styled(text, colour)
     _draw_keyspaces(survey)
+    if indexes := index_reports(survey):
+        print_styled("")
+        draw_indexes(indexes)
 
 
 def _draw_nodes(survey: Survey) -> None:
@@ -191,6 +195,7 @@ def status_report(survey: Survey) -> dict[str, object]:
             name: {**each, **keyspace_size(survey, name, each).as_map(), **history_size(survey, name)}
             for name, each in _keyspaces(survey).items()
         },
+        "indexes": [each.as_map() for each in index_reports(survey)],
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),
         **({"losses": ClusterLosses.of(survey).as_map()} if survey.losses.epoch else {}),

@@ -19,6 +19,8 @@ _AWAITED = "ap_collection_waits_for_"
 _MAX_THREADS = 16
 _SILENT = ("timeout", "unreachable")
 _BADNESS = {"suspect": 1, "down": 2}
+FAILED_MEMBER_MS = 1000
+"""How long a listing waits for a member that the first node has lost. The command itself may still reach it."""
 
 
 class _Stat[T]:

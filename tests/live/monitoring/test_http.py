@@ -35,6 +35,8 @@ FAMILIES = {
     "kvbus_background_cpu_seconds": "counter",
     "kvbus_keyspace_stored_bytes": "gauge",
     "kvbus_keyspace_quota_bytes": "gauge",
+    "kvbus_index_bytes": "gauge",
+    "kvbus_index_built_ratio": "gauge",
     "kvbus_keyspace_history_bytes": "gauge",
     "kvbus_keyspace_history_age_seconds": "gauge",
     "kvbus_lost_partitions": "gauge",

@@ -68,6 +68,7 @@ def test_alerts_fire_and_clear_and_every_panel_has_data(tmp_path: Path) -> None:
                 sleep(3)
                 with Client(cluster.addresses, keyspace="bank") as client:
                     client.put(b"key", b"value")
+                    client.collection("user/", keyspace="fed").index("text:name").create()
                 sleep(2)
             assert [each for each in panel_expressions("5s") if not prometheus.ask(each)] == []
             without_samples = [name for name in sorted(metrics_asked_for()) if not prometheus.ask(name)]

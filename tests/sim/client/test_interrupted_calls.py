@@ -15,6 +15,7 @@ from pydantic import AfterValidator
 from kvbus import (
     AsyncClient,
     AsyncCollection,
+    AsyncIndex,
     BadRequest,
     Conflict,
     InvalidValue,
@@ -53,6 +54,19 @@ def numbers(client):
     return client.collection("n/", int)
 
 
+def by_rank(client):
+    return client.collection("r/").index("number:rank")
+
+
+@pytest.fixture
+def _indexed(kvbus_cluster):
+    """Fill the index, which the calls use. The ranks of half of its records are misfits."""
+    with kvbus_cluster.client() as client:
+        by_rank(client).create()
+        records = {key: {"rank": -number if number % 2 else [number]} for key, number in NUMBERS.items()}
+        client.collection("r/").put_many(records)
+
+
 async def transact(client, key):
     async def append(t):
         t.put(key, (await t.get(key) or b"") + b"1")
@@ -86,6 +100,7 @@ ASYNC_CALLS = {
     "semaphore": lambda client, key: hold(client.semaphore(key, 1, **lock_options())),
     "watch": lambda client, key: enter(client.watch(key)),
     "changes": lambda client, key: enter(client.changes(key)),
+    "index.create": lambda client, key: client.collection("r/").index("text:other").create(),
     "collection": lambda client, key: enter(client.collection(f"{key}/", int).mirror()),
 }
 BLOCKING_CALLS = {
@@ -119,6 +134,10 @@ SHARED_CALLS = {
     "admin": lambda client, key: client.admin("slowlog"),
     "collection.modify": lambda client, key: client.collection(f"{key}/", int).modify("k", lambda old: 1),
     "collection.page": lambda client, key: client.collection(f"{key}/", int).page(),
+    "index_page": lambda client, key: client.index_page(by_rank(client).id, "r/"),
+    "index.page": lambda client, key: by_rank(client).page(),
+    "index.count": lambda client, key: by_rank(client).count(),
+    "index.drop": lambda client, key: client.collection("r/").index("text:other").drop(),
     "collection.clear": lambda client, key: client.collection(f"{key}/", int).clear(),
 }
 LISTINGS = {
@@ -126,6 +145,8 @@ LISTINGS = {
     "scan with revisions": lambda client: client.scan("n/00", with_rev=True, page_keys=7, limit=60),
     "items": lambda client: numbers(client).items(),
     "keys": lambda client: numbers(client).keys(limit=1050),
+    "index.items": lambda client: by_rank(client).items(reverse=True),
+    "index.misfits": lambda client: by_rank(client).misfits(),
 }
 
 
@@ -189,17 +210,19 @@ def test_every_method_of_the_client_is_covered():
     assert methods - {*ASYNC_CALLS, *SHARED_CALLS, *LISTINGS} == {"from_url", "close"}
 
 
-@pytest.mark.parametrize("owner", [AsyncClient, AsyncCollection])
+@pytest.mark.parametrize("owner", [AsyncClient, AsyncCollection, AsyncIndex])
 def test_every_awaitable_method_is_a_coroutine_function(owner):
     """Frameworks such as Starlette call any other function in a thread, in which it finds no event loop."""
     methods = {name: each for name, each in getmembers(owner, callable) if name[0] != "_" and name != "from_url"}
     unmarked = {name for name, each in methods.items() if not iscoroutinefunction(each)}
-    iterators = {"scan", "items", "keys", "watch", "changes"}
-    assert unmarked - iterators <= {"collection", "lock", "semaphore", "mirror", "hash_tag", "within"}
+    iterators = {"scan", "items", "keys", "watch", "changes", "misfits"}
+    conversions = {"hash_tag", "encode_key", "decode_key"}
+    assert unmarked - iterators - conversions <= {"collection", "lock", "semaphore", "mirror", "within", "index"}
 
 
 @seeded
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("_indexed")
 async def test_asyncio_client_works_after_every_interrupted_call(kvbus_cluster, rng):
     calls = [*(ASYNC_CALLS | SHARED_CALLS).items()]
     async with kvbus_cluster.async_client(deadline_ms=DEADLINE_MS) as client:
@@ -221,6 +244,7 @@ async def test_asyncio_client_works_after_every_interrupted_call(kvbus_cluster, 
 
 
 @seeded
+@pytest.mark.usefixtures("_indexed")
 def test_blocking_client_works_after_every_call_that_has_timed_out(kvbus_cluster, rng):
     calls = [*(BLOCKING_CALLS | SHARED_CALLS).items()]
     with kvbus_cluster.client(deadline_ms=DEADLINE_MS) as client:
@@ -234,6 +258,7 @@ def test_blocking_client_works_after_every_call_that_has_timed_out(kvbus_cluster
 
 @seeded
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("_indexed")
 async def test_asyncio_listings_continue_after_interruptions(kvbus_cluster, rng):
     async with kvbus_cluster.async_client(deadline_ms=DEADLINE_MS) as client:
         await numbers(client).put_many(NUMBERS, deadline_ms=5000)
@@ -243,6 +268,7 @@ async def test_asyncio_listings_continue_after_interruptions(kvbus_cluster, rng)
 
 
 @seeded
+@pytest.mark.usefixtures("_indexed")
 def test_blocking_listings_continue_after_timeouts(kvbus_cluster, rng):
     with kvbus_cluster.client(deadline_ms=DEADLINE_MS) as client:
         numbers(client).put_many(NUMBERS, deadline_ms=5000)

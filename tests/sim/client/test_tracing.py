@@ -72,6 +72,16 @@ def test_each_blocking_call_has_one_span(kvbus_cluster, traces):
     }
 
 
+@pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": {"mode": "cp"}})
+def test_each_request_of_an_index_has_a_span(kvbus_cluster, traces):
+    index = kvbus_cluster.client().collection("user/").index("text:name")
+    index.create()
+    created = len(traces.spans())
+    assert (index.count(("secret",)), index.page(("secret",)).items, [*index.items()]) == (0, [], [])
+    index.drop()
+    assert [span.name for span in traces.spans()[created:]] == [*["index_page default"] * 3, "admin default"]
+
+
 @pytest.mark.asyncio
 async def test_spans_report_outcomes_and_retries(kvbus_cluster, traces):
     async with kvbus_cluster.async_client(keyspace="shop") as client:

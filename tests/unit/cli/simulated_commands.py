@@ -6,8 +6,9 @@ from typer.testing import CliRunner
 
 from kvbus.cli.cluster import keyspace
 from kvbus.cli.connection import ClusterConnection
-from kvbus.cli.data import changes, keys, scan, sets_and_maps, txn
+from kvbus.cli.data import changes, index, keys, scan, sets_and_maps, txn
 from kvbus.cli.main import app
+from kvbus.cli.status import command as status
 from kvbus.cli.transfer import dump, load
 
 
@@ -17,7 +18,7 @@ def connect_commands(cluster, monkeypatch):
         with cluster.client("n1", keyspace=name) as client:
             yield ClusterConnection(client, name, "sim://n1", None)
 
-    for module in (keyspace, changes, keys, scan, sets_and_maps, txn, dump, load):
+    for module in (keyspace, changes, index, keys, scan, sets_and_maps, txn, dump, load, status):
         monkeypatch.setattr(module, "connected", connected)
 
 
