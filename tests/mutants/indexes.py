@@ -3,12 +3,13 @@
 from kvbus.torture.plan import SWARM
 from kvbus_modes.cp.indexes.empty_ranges import EmptyRanges
 from kvbus_modes.cp.indexes.maintenance import Indexes
+from kvbus_modes.cp.indexes.records import Index
 from tests.mutants.planting import Mutant, edit_method, replace_method
 
 
 def keeps_the_old_entry() -> None:
     """A write that changes an indexed field adds the new entry, but leaves the old one."""
-    edit_method(Indexes, "_entries_of_writes", "if before:", "if before and not after:")
+    edit_method(Index, "add_changes", "if before:", "if before and not after:")
 
 
 def keeps_empty_ranges() -> None:
@@ -19,7 +20,7 @@ def keeps_empty_ranges() -> None:
 def skips_keys_between_steps() -> None:
     """A step of a backfill omits the first keys of its range."""
     edit_method(
-        Indexes, "_entries_of_range", "start, index.built_to):", "start and start[:-2] + b'\\xff', index.built_to):"
+        Indexes, "_follow_backfill", "start, index.built_to):", "start and start[:-2] + b'\\xff', index.built_to):"
     )
 
 

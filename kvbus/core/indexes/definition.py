@@ -1,6 +1,7 @@
 """The definition of an index, which derives a record's position from its key and value. Source: PROTOCOL.md, "Indexes".
 
-A *position* consists of the key's tag if the index is per tag, the encoded fields, and the key without the prefix.
+A *position* consists of the key's tag if the index is per tag, the encoded fields, a zero byte, and the key without
+the prefix.
 """
 
 import json
@@ -8,10 +9,9 @@ import re
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from operator import call
 from typing import NamedTuple, cast
 
-from kvbus.core.indexes.encoding import INVALID, KINDS, MISFIT, parse, terminated, utf8
+from kvbus.core.indexes.encoding import INVALID, KINDS, VALUE, parse, terminated, utf8
 from kvbus.errors import BadRequest
 
 VERSION = 1
@@ -69,6 +69,7 @@ class Definition:
     Attributes:
         text: The canonical JSON, which the keyspace setting ``indexes`` lists.
         id: A hash of ``text``.
+        encoders: The function that encodes each of the :meth:`values`.
 
     Raises:
         BadRequest: The definition is invalid.
@@ -88,7 +89,7 @@ class Definition:
         if len(self.text) > _MAX_DEFINITION_BYTES:
             raise BadRequest(f"an index definition may have {_MAX_DEFINITION_BYTES} bytes; shorten its defaults")
         self.id = blake2b(self.text.encode(), digest_size=8).hexdigest()
-        self._encoders = [KINDS[field.kind] for field in fields]
+        self.encoders = [KINDS[field.kind] for field in fields]
         self._paths = [
             [(names, INVALID if default is None else parse(utf8(default))) for names, default in field.path]
             for field in fields
@@ -138,11 +139,12 @@ class Definition:
             values.append(value)
         return values
 
-    def position(self, rest: bytes, values: Sequence[object]) -> tuple[bytes, bool]:
-        """Return the position of a record with these field ``values``, and whether any of them is a misfit."""
-        encoded: list[bytes] = [*map(call, self._encoders, values)]
-        tag = terminated(rest[: max(rest.find(b"}"), 0)]) if self.per_tag else b""
-        return b"".join((tag, *encoded, b"\0", rest)), MISFIT in encoded
+    def tag(self, rest: bytes) -> bytes:
+        """Return the part of a record's position that precedes the fields."""
+        if not self.per_tag:
+            return b""
+        tag, brace, _ = rest.partition(b"}")
+        return VALUE + terminated(tag if brace else b"")
 
 
 @lru_cache(maxsize=1024)

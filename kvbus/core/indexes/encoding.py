@@ -11,7 +11,7 @@ import json
 import re
 from array import array
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import accumulate
 from typing import Final
@@ -34,21 +34,22 @@ _INVERTED = bytes(range(255, -1, -1))
 _CLOCK = "(?:[01][0-9]|2[0-3]):[0-5][0-9]"
 _TIME = re.compile(
     rf"[0-9]{{4}}-[0-9]{{2}}-[0-9]{{2}}"
-    rf"(?:[T ]{_CLOCK}(?::[0-5][0-9](?:\.[0-9]{{1,30}})?)?(?:Z|[-+](?:[01][0-9]|2[0-3]):?[0-5][0-9])?)?"
+    rf"(?:[T ]{_CLOCK}(?::[0-5][0-9](?:\.[0-9]{{1,30}}+)?+)?+(?:Z|[-+](?:[01][0-9]|2[0-3]):?+[0-5][0-9])?+)?+"
 )
 _FIRST_UTC = datetime.min.replace(tzinfo=UTC)
 _FIRST_NAIVE = _FIRST_UTC.replace(tzinfo=None)
-_MICROSECOND = timedelta(microseconds=1)
-_DAY_US = 86_400_000_000
 
 _DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_OPENING_BRACKET = ord("[")
+_NOT_OPENING_BRACKETS = bytes(each for each in range(256) if each not in b"[{")
 _NEITHER_BRACKETS_NOR_QUOTES = bytes(each for each in range(256) if each not in b'[]{}"')
 _decode = json.JSONDecoder(parse_int=str.encode, parse_float=str.encode, parse_constant=str.encode).raw_decode
 
 
 def parse(value: bytes) -> object:
     """Return the JSON in ``value``, with each number as the bytes of its literal, or ``INVALID``."""
-    if value.count(b"[") + value.count(b"{") > _MAX_DEPTH and _depth(value) > _MAX_DEPTH:
+    is_flat = value.rfind(b"{") <= 0 and _OPENING_BRACKET not in value
+    if not is_flat and len(value.translate(None, _NOT_OPENING_BRACKETS)) > _MAX_DEPTH and _depth(value) > _MAX_DEPTH:
         return INVALID
     try:
         text = value.decode().strip(" \t\r\n")
@@ -112,7 +113,7 @@ def _time(value: object) -> bytes:
         return MISFIT
     elapsed = time - (_FIRST_NAIVE if time.tzinfo is None else _FIRST_UTC)
     # An offset can move a time to the day before the year 1.
-    return VALUE + (elapsed // _MICROSECOND + _DAY_US).to_bytes(8)
+    return VALUE + (((elapsed.days + 1) * 86_400 + elapsed.seconds) * 1_000_000 + elapsed.microseconds).to_bytes(8)
 
 
 def _bool(value: object) -> bytes:

@@ -11,7 +11,6 @@ from kvbus.core.indexes.encoding import (
     ORDERED_TEXT_BYTES,
     VALUE,
     parse,
-    terminated,
     utf8,
 )
 from kvbus.errors import BadRequest
@@ -61,7 +60,7 @@ def _tag(definition: Definition, prefix: bytes, *, is_needed: bool) -> bytes:
         return b""
     tag, brace, rest = prefix.removeprefix(definition.prefix).partition(b"}")
     if definition.per_tag and prefix.startswith(definition.prefix) and brace and not rest:
-        return terminated(tag)
+        return definition.tag(tag + brace)
     expected = definition.prefix.decode(errors="replace") + "TAG}" * definition.per_tag
     raise BadRequest(f"a query of this index needs the prefix {expected}")
 

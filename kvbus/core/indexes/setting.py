@@ -13,7 +13,7 @@ NEEDS_CP = "only a CP keyspace that is not typed can have indexes; use one from 
 
 
 class IndexState(NamedTuple):
-    """The estimated size of an index on one node, and how much of it that node's replicas have built."""
+    """The uncompressed size of an index's entries on one node, and how much of it that node's replicas have built."""
 
     size_bytes: int
     built_percent: int

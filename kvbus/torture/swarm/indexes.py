@@ -43,6 +43,8 @@ class IndexedTickets:
 
     def start(self, end: float) -> None:
         """Write, query and rebuild until the virtual time ``end``."""
+        # The first index needs all members, so it must not wait until the faults have begun.
+        self._add_indexes(end)
         self._load(end)
         self._run_clients(end)
         self._world.timeline.at(self._world.timeline.now + _REBUILD_SECONDS / 2, partial(self._rebuild, end))
@@ -65,7 +67,7 @@ class IndexedTickets:
                 break
         else:
             problems.append(f"{queries[0]} has no answer in the end")
-        if not (converged := digests_converged(world.digests(INDEXED_KEYSPACE.name))):
+        if (converged := digests_converged(world.digests(INDEXED_KEYSPACE.name))).ok is False:
             problems.append(converged.reason)
         # A raised ``rev_base`` shows that the cluster has given up acknowledged writes.
         if not world.keyspace(INDEXED_KEYSPACE.name).rev_base:
@@ -76,11 +78,9 @@ class IndexedTickets:
         return verdict_of("indexed", problems, "each query returned the matching records", len(self._answers))
 
     def _load(self, end: float) -> None:
-        """Write the idle keys until that has succeeded, and then add the indexes."""
+        """Write the idle keys until that has succeeded."""
         timeline = self._world.timeline
-        if any(each.ended_at < inf for each in self._writes.get(_IDLE_KEYS[0], ())):
-            self._add_indexes(end)
-        elif timeline.now < end:
+        if timeline.now < end and all(each.ended_at == inf for each in self._writes.get(_IDLE_KEYS[0], ())):
             tickets = {key: self._ticket(_IDLE_RANK) for key in _IDLE_KEYS}
             self._send_write({"op": "mput", "keys": _IDLE_KEYS, "values": [*map(_encoded, tickets.values())]}, tickets)
             timeline.at(timeline.now + _RETRY_SECONDS, partial(self._load, end))

@@ -205,6 +205,14 @@ def test_head_of_a_queue_skips_the_deleted_entries_once(cluster, monkeypatch):
     assert [first_key(start="0"), first_key(equal=["null"])] == [b"t/{0}/early", b"t/{0}/failed"]
 
 
+def test_keys_with_any_bytes_or_without_a_tag_are_found(cluster):
+    client, keys = cluster.client(), [b"t/{", b"t/{unclosed", b"t/{}", b"t/{\0}", b"t/{\xff\xff}" + b"\xff" * 1000]
+    client.put_many(dict.fromkeys(keys, ticket(1)))
+    build_index(cluster, BY_STATUS)
+    assert [key for key, _ in rows(client, BY_STATUS, limit=1)] == keys
+    assert rows(client, BY_STATUS, b"t/{\xff\xff}", equal=['"open"', "1"]) == [(keys[-1], ticket(1))]
+
+
 def test_index_of_a_collection_omits_foreign_keys(cluster):
     client, definition = cluster.client(), Definition("t/{", [Field.plain("number:rank")], hash_tag=True)
     collection = client.collection("t/", dict, hash_tag=True)

@@ -18,6 +18,7 @@ from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.convergence import digests_converged
 from kvbus_modes.cp.indexes import builder
 from kvbus_modes.cp.indexes.maintenance import STEPS_PER_BATCH, Indexes
+from kvbus_modes.cp.indexes.records import ENTRY
 from tests.sim.support.feeds import HISTORY_MS, Consumer, set_history
 from tests.sim.support.indexes import (
     BY_RANK,
@@ -43,6 +44,8 @@ from tests.sim.support.switches import switch
 
 ROWS = []
 TICKETS = tickets(100)
+SIZE_KEY_BYTES = 17
+"""Only the keys of entries are longer than that of an index's size."""
 PADDED = {key: ticket(rank, body=Random(rank).randbytes(500).hex()) for rank, key in enumerate(TICKETS)}
 
 
@@ -51,7 +54,7 @@ def row(nodes=1):
 
 
 def entry_count(cluster, name):
-    return sum(len(key) > 8 for key in index_keys(cluster.world, name))
+    return sum(len(key) > SIZE_KEY_BYTES for key in index_keys(cluster.world, name))
 
 
 def assert_all_replicas_have(cluster, records):
@@ -73,13 +76,13 @@ def stat(cluster, name, suffix, definition=BY_RANK):
 def record_backfills(monkeypatch):
     """Return a list that receives the number of entries that each batch of a backfill adds to ``BY_STATUS``."""
 
-    def recording(self, group_id, index, *others):
-        entries = original(self, group_id, index, *others)
-        sizes.append(len(entries) * (index.definition.id == BY_STATUS.id))
-        return entries
+    def recording(self, group_id, index, start, records, entries):
+        count, size_bytes = len(entries), original(self, group_id, index, start, records, entries)
+        sizes.append((len(entries) - count) * (index.definition.id == BY_STATUS.id))
+        return size_bytes
 
-    sizes, original = [], Indexes._entries_of_range
-    monkeypatch.setattr(Indexes, "_entries_of_range", recording)
+    sizes, original = [], Indexes._follow_backfill
+    monkeypatch.setattr(Indexes, "_follow_backfill", recording)
     return sizes
 
 
@@ -467,7 +470,12 @@ def size_and_progress(cluster, client, monkeypatch):
         assert 0 < stat(cluster, "n1", "built_percent", BY_STATUS) < 100
     wait_for_index(cluster, BY_STATUS)
     assert stat(cluster, "n1", "built_percent", BY_STATUS) == stat(cluster, "n1", "built_percent") == 100
-    assert 10 < stat(cluster, "n1", "kib") < stat(cluster, "n1", "kib", BY_STATUS) < 70
+    client.put_many(tickets(500, tags=1, status="rewritten with a longer status"), ttl_ms=600_000)
+    client.delete_many(tickets(200, tags=1))
+    restart(cluster.world, "n1")
+    sizes = [len(key) + ENTRY.size for key in index_keys(cluster.world, "n1") if len(key) > SIZE_KEY_BYTES]
+    kib = [stat(cluster, "n1", "kib", definition) for definition in (BY_RANK, BY_STATUS)]
+    assert (len(sizes), sum(kib)) == (2 * 800, pytest.approx(sum(sizes) / 1024 - 1, abs=1))
 
 
 @pytest.mark.parametrize(("feature", "nodes"), ROWS)

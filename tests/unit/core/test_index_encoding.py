@@ -13,6 +13,8 @@ from kvbus import BadRequest
 from kvbus.client.collection.keys import KeyFormat
 from kvbus.core.indexes.definition import Definition, Field, Level, definition_of
 from kvbus.core.indexes.encoding import INVALID, KINDS, MISFIT, NULL, VALUE, parse
+from kvbus_modes.cp.indexes.records import Index, contents, encode_marker, index_head, marker_key
+from kvbus_modes.cp.raft.entries import make_record
 
 # Nodes of different versions must derive the same entries. Never change these; add a version of the definitions.
 GOLDEN = [
@@ -80,8 +82,12 @@ def comparable(value):
     return Decimal(repr(value)) if isinstance(value, float) else value
 
 
-def position(definition, value, rest=b"k"):
-    return definition.position(rest, definition.values(parse(value.encode())))
+def entry(definition, value, key=b"k", expires_at_ms=0):
+    """Return the position and the record of the entry for a key of partition 258."""
+    entries, record = {}, make_record(7, value.encode(), expires_at_ms)
+    Index(b"", definition).add_changes(entries, b"name\1\2" + key, None, contents(record))
+    (only,) = entries.items()
+    return only
 
 
 @pytest.mark.parametrize(("kind", "text", "expected"), GOLDEN, ids=lambda value: value[:24])
@@ -89,7 +95,7 @@ def test_encoding_never_changes(kind, text, expected):
     assert encoded(kind, text).hex() == expected
 
 
-def test_definition_and_position_never_change():
+def test_definition_and_records_never_change():
     definition = definition_of('{"fields": ["bool:a.b", "text:c"], "per_tag": true, "prefix": "é/{"}')
     assert definition.text == (
         r'{"version":1,"prefix":"\u00e9/{","per_tag":true,"hash_tag":false,"fields":[{"kind":"bool","path":'
@@ -98,7 +104,13 @@ def test_definition_and_position_never_change():
     )
     assert definition.id == "1f342ffc96b59e45"
     assert definition_of(definition.text).text == definition.text
-    assert position(definition, '{"a": {"b": true}}', b"x}/1") == (b"x\0\1" + b"\3\1" + b"\2" + b"\0x}/1", False)
+    assert entry(definition, '{"a": {"b": true}}', "é/{x}/1".encode(), expires_at_ms=0x0405) == (
+        b"\3x\0\1" + b"\3\1" + b"\2" + b"\0x}/1",
+        bytes.fromhex("0504000000000000 0102 0400 00"),
+    )
+    index = Index(index_head(marker_key(0x0A0B0C0D, 8), 5), definition, b"\0\x08k")
+    assert index.head.hex() == "0a0b0c0d8008ffff0000000000000005"
+    assert json.loads(encode_marker([index])) == [[5, definition.text, "00086b"]]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -149,7 +161,8 @@ def test_nesting_has_a_fixed_limit(levels, is_valid):
 )
 def test_each_level_has_its_names_and_its_default(value, expected):
     definition = Definition("k", [Field("number", (Level(("home",), "10"), Level(("zipCode", "zip"))))])
-    assert position(definition, value) == (encoded("number", expected) + b"\0k", expected == "missing")
+    position, record = entry(definition, value)
+    assert (position, record[-1]) == (encoded("number", expected) + b"\0", expected == "missing")
 
 
 PARTS = st.text(max_size=3) | st.integers(-(10**20) + 1, 10**20 - 1) | st.uuids()

@@ -1,15 +1,16 @@
-"""The records of a Raft group's indexes: a marker for each keyspace, and the entries.
+"""The records of a Raft group's indexes: a marker for each keyspace, and the entries and the size of each index.
 
 Source: FORMATS.md, "Index records".
 """
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from operator import call
 from struct import Struct
 from typing import NamedTuple
 
 from kvbus.core.indexes.definition import Definition, definition_of
-from kvbus.core.indexes.encoding import parse
+from kvbus.core.indexes.encoding import AFTER_VALUES, MISFIT, parse
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
 from kvbus_modes.cp.raft.entries import REVISION_BYTES
 
@@ -21,6 +22,9 @@ ENTRY = Struct("<8s2sH?")
 NO_EXPIRY = bytes(8)
 _NUMBER_BYTES = 8
 _HIDDEN = 0x8000
+
+type Contents = tuple[bytes, object]
+"""A record's expiry time, as an entry stores it, and its parsed value."""
 
 
 class Index(NamedTuple):
@@ -43,10 +47,33 @@ class Index(NamedTuple):
     def entry_range(self) -> tuple[bytes, bytes]:
         return self.head, index_head(self.head[:-_NUMBER_BYTES], self.number + 1)
 
-    def entry(self, key: bytes, rest: bytes, values: Sequence[object], expiry: bytes) -> tuple[bytes, bytes]:
-        """Return the key and the record of the entry for the engine key ``key``, which ends with ``rest``."""
-        position, is_misfit = self.definition.position(rest, values)
-        return self.head + position, ENTRY.pack(expiry, key[SPACE_BYTES:ENGINE_HEAD_BYTES], len(rest), is_misfit)
+    @property
+    def size_key(self) -> bytes:
+        """The key of the record with the total size of the entries. It follows them."""
+        return self.head + AFTER_VALUES
+
+    def add_changes(self, entries: dict[bytes, bytes], key: bytes, old: Contents | None, new: Contents | None) -> int:
+        """Add the entries that change if the record at the engine key ``key`` does, and return the growth in bytes.
+
+        An empty entry is a deletion.
+        """
+        head, definition, _ = self
+        before, after = old and definition.values(old[1]), new and definition.values(new[1])
+        if old and new and before == after and old[0] == new[0]:
+            return 0
+        if not definition.covers(rest := key[ENGINE_HEAD_BYTES + len(definition.prefix) :]):
+            return 0
+        tag, encoders, growth_bytes = definition.tag(rest), definition.encoders, 0
+        if before:
+            entry_key = b"".join([head, tag, *map(call, encoders, before), b"\0", rest])
+            entries[entry_key] = b""
+            growth_bytes -= len(entry_key) + ENTRY.size
+        if new and after:
+            fields: list[bytes] = [*map(call, encoders, after)]
+            entry_key = b"".join([head, tag, *fields, b"\0", rest])
+            entries[entry_key] = ENTRY.pack(new[0], key[SPACE_BYTES:ENGINE_HEAD_BYTES], len(rest), MISFIT in fields)
+            growth_bytes += len(entry_key) + ENTRY.size
+        return growth_bytes
 
     def key_ranges(self, heads: Iterable[bytes], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the ranges of indexed keys between two values of ``built_to``. ``heads`` are the group's partitions."""
@@ -82,8 +109,19 @@ def encode_marker(indexes: Iterable[Index]) -> bytes | None:
     return json.dumps(rows, separators=(",", ":")).encode() if rows else None
 
 
-def contents(record: bytes) -> tuple[bytes, object]:
-    """Return the expiry time of a record that is not empty, as an entry stores it, and its parsed value."""
+def read_size(record: bytes | None) -> int:
+    return int.from_bytes(record or b"", "little")
+
+
+def encode_size(size_bytes: int) -> bytes:
+    """Return the record of an index's size. It is deleted at 0, so that it depends only on the entries."""
+    return size_bytes.to_bytes(8, "little") if size_bytes else b""
+
+
+def contents(record: bytes | None) -> Contents | None:
+    """Return the contents of a record, or None if its key is absent."""
+    if not record:
+        return None
     if record[REVISION_BYTES - 1] < 0x80:
         return NO_EXPIRY, parse(record[REVISION_BYTES:])
     return record[REVISION_BYTES : 2 * REVISION_BYTES], parse(record[2 * REVISION_BYTES :])
