@@ -44,7 +44,11 @@ AREAS = {
         ),
     ),
     "history": Area(
-        files=(*_in("modes/kvbus_modes/cp/raft", "history history_retention"), "kvbus/node/watch/feed.py"),
+        files=(
+            *_in("modes/kvbus_modes/cp/raft", "history history_retention"),
+            "kvbus/core/history_positions.py",
+            "kvbus/node/watch/feed.py",
+        ),
         tests=(
             "unit/cp/test_history.py",
             "sim/client/test_change_feeds.py",
