@@ -7,14 +7,16 @@ import re
 
 import pytest
 
+from kvbus.backup.archive import Archive
 from kvbus.backup.page_writer import PageWriter
-from kvbus.backup.periods import prune_archives
+from kvbus.core.authorization import Grant
 from kvbus.errors import Unauthorized
-from kvbus.sim.clock import true_time_ms
 from kvbus.sim.disk import MemoryDisk
+from kvbus.system.time_text import utc_text
 from tests.sim.support.node_requests import ask
 from tests.sim.support.old_members import run_old_version
 from tests.sim.support.recovery import HISTORY_MS, Site, latest_time, new_cluster
+from tests.unit.cli.invocation import init
 
 pytestmark = pytest.mark.tier("data")
 
@@ -50,13 +52,12 @@ def restart_all(site, prepare):
 @row()
 def retention(site, monkeypatch):
     early, _ = write(site, "2")
-    site.back_up()
+    site.archive()
+    objects = site.objects
+    site.back_up("--keep", "1")
+    assert not objects[0].exists()
     late, expected = write(site, "3")
     site.archive()
-    (deleted, kept), objects = site.manifests, site.objects
-    (site.folder / "manifests" / f"{deleted.name}.manifest").unlink()
-    prune_archives(site.repository.store, [kept], [deleted], true_time_ms(site.world.timeline))
-    assert len(site.objects) < len(objects)
     site.replace_cluster()
     assert "no backup had ended" in site.refusal("--until", early)
     assert site.state_at(late) == expected
@@ -167,7 +168,7 @@ def earlier_restore(site, monkeypatch):
         patch.setattr(PageWriter, "write", fail)
         site.restore(*undo, code=1)
     during = site.moment()
-    site.back_up()
+    site.back_up(code=1)
     site.restore(*undo)
     assert "was unfinished at that time" in site.refusal("--until", during, *undo[2:])
     assert "degraded" in site.restore("--until", during, *INTO_COPY).stderr
@@ -188,6 +189,37 @@ def expiry(site, monkeypatch):
     ttls_ms = {each.key.decode(): each.ttl_ms for each in entries if each.key.decode() not in FIRST}
     remaining_ms = pytest.approx(585_000, abs=2000)
     assert ttls_ms == {"{a}new": remaining_ms, "{a}extended": remaining_ms, "{a}persisted": None}
+
+
+@row()
+def roles(site, monkeypatch):
+    def deny(self, name):
+        raise PermissionError("the job may only write")
+
+    Grant("operator", "admin", ["app"]).check("admin.changes", {"ks": "app"})
+    with pytest.raises(Unauthorized):
+        Grant("application", "write", ["app"]).check("admin.changes", {"ks": "app"})
+    monkeypatch.setattr(Archive, "read", deny)
+    latest = site.back_up("--keep", "1", code=1)
+    assert len(site.manifests) == 2
+    site.restore("--at", latest, *INTO_COPY)
+    assert site.contents("copy") == FIRST
+
+
+@row()
+def generated_deployment(site, monkeypatch):
+    init(site.folder / "machines", "a=db1", "--insecure", "--backup-to", str(site.folder))
+    service = (site.folder / "machines/a/kvbus-archive.service").read_text(encoding="utf-8")
+    assert " --follow\n" in service
+    assert "Restart=always" in service
+
+
+@row()
+def alerts(site, monkeypatch):
+    site.follow(4)
+    archived_ms = site.world.processes["n1"].node.metrics.last_archive_ms["app"]
+    site.replace_cluster()
+    assert site.state_at(utc_text(archived_ms)) == FIRST, "the time in the metric can be restored"
 
 
 @row(nodes=3, old_members=["n2", "n3"])
