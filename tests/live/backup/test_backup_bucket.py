@@ -75,3 +75,19 @@ def test_backup_verify_keep_and_restore(s3, tmp_path, monkeypatch):
         assert (done.returncode, "is corrupt" in done.stderr, "is missing" in done.stderr) == (1, True, True)
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
         assert "check the endpoint, the bucket and the credentials" in kvbus(target, "backup", URL, code=1)
+
+
+def test_changes_are_archived_listed_in_pages_and_deleted_with_their_last_backup(s3, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvbus.backup.bucket_store._LISTED_FILES", 2)
+    with local_cluster(tmp_path / "source", nodes=1, settings=partitions(4) + BANK) as source:
+        kvbus(source, "keyspace", "set", "bank", "--history-ms", 600_000)
+        for _ in range(3):
+            fill(source, "bank", 100)
+            kvbus(source, "backup", URL)
+        store = open_store(URL, os.environ)
+        (history,) = store.folders("changes")
+        assert len({name for name, _ in store.files(f"changes/{history}")}) == 5
+        assert len(json.loads(run_kvbus("backups", URL, "--verify", "-o", "json").stdout)["periods"]) == 1
+        kvbus(source, "keyspace", "set", "bank", "--history-ms", 0)
+        kvbus(source, "backup", URL, "--keep", 1)
+    assert not list(store.files("changes"))

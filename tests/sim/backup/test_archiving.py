@@ -8,9 +8,10 @@ from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.history import RECOVERY
 from kvbus.core.topology.features import FEATURES
+from kvbus.sim.disk import MemoryDisk
 from tests.sim.support.backups import perform
 from tests.sim.support.followed_cluster import FollowedCluster
-from tests.sim.support.node_requests import ask
+from tests.sim.support.node_requests import ask, order
 from tests.sim.support.old_members import run_old_version
 
 KEYS = [*"abcdefgh"]
@@ -208,6 +209,29 @@ def test_rollback_begins_a_new_period_and_mixes_no_changes(cluster, adopts):
     cluster.run(2)
     assert (cluster.keys(0), cluster.keys(1), len(cluster.periods()), cluster.problems()) == (KEYS, ["late"], 2, [])
     assert (cluster.archive(0).folder != cluster.archive(1).folder) == adopts
+
+
+def test_follower_takes_no_backup_while_data_is_lost_and_one_after_the_loss_was_accepted(tmp_path):
+    cluster = FollowedCluster(tmp_path, nodes=5)
+    world, kill = cluster.world, cluster.follow()
+    cluster.put(*KEYS)
+    cluster.run(2)
+    kill()
+    owners = world.voters("app", b"a")
+    for name in owners:
+        world.kill(name)
+    cluster.run(10)
+    for name in owners:
+        world.roll_back(name, MemoryDisk())
+    cluster.run(20)
+    cluster.follow(10)
+    assert len(cluster.manifests) == 1
+    order(world, "n1", "accept_loss", epoch=ask(world, "n1", "topology")["losses"]["epoch"])
+    cluster.run(20)
+    cluster.put("late")
+    cluster.run(2)
+    assert [each.degraded for each in cluster.manifests] == [[], []]
+    assert (cluster.keys(0), cluster.keys(1), len(cluster.periods())) == (KEYS, ["late"], 2)
 
 
 def test_follower_takes_a_backup_after_the_time_went_back(single):
