@@ -183,6 +183,16 @@ class AsyncDriver(DefaultOptions):
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process
 
+    async def _overlap(self, operation: FutureOperation, meanwhile: Callable[[], None]) -> Any:
+        """Run one operation, and call ``meanwhile`` after the event loop has sent the request."""
+        reply = self._start(operation)
+        try:
+            await asyncio.sleep(0)
+            meanwhile()
+            return await reply
+        finally:
+            reply.cancel()
+
     @abstractmethod
     def _start(self, operation: FutureOperation) -> ReplyFuture[Any]:
         """Submit one operation, and return the future of its reply."""

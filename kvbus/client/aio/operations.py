@@ -1,6 +1,6 @@
 """The basic calls of a client, on which the layers are built."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from inspect import markcoroutinefunction
 from types import TracebackType
 from typing import Any, Literal, Self, Unpack, overload
@@ -24,10 +24,10 @@ from kvbus.client.api.options import (
     WriteOptions,
 )
 from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text, Value
-from kvbus.client.api.scan import Scan, ScanPage
+from kvbus.client.api.scan import Columns, Scan, ScanPage
 from kvbus.client.naming import CLIENT_NAME
-from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, ScanEntry, TxnReply, UpdateReply
-from kvbus.errors import ClientError
+from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, TxnReply, UpdateReply
+from kvbus.errors import BadRequest, ClientError
 
 
 class AsyncOperations(AsyncDriver):
@@ -518,7 +518,7 @@ class AsyncOperations(AsyncDriver):
             with_ttl: Whether to return the remaining TTLs in each entry's ``ttls_ms``. Use it with ``with_values``.
             with_rev: Whether to return each key's value and ``rev`` (CP keyspaces only). The keys of each page are then
                 read with a second request, so they may come from different points in time.
-            page_keys: The number of keys to fetch per request, at most 1000.
+            page_keys: The number of keys to fetch per request, at most 1000. By default, a long scan has larger pages.
             **options: See :class:`~kvbus.client.api.options.ReadOptions`. The deadline applies to each page.
 
         Returns:
@@ -597,8 +597,8 @@ class AsyncOperations(AsyncDriver):
             with_rev=with_rev,
         )
         scan.cursor = cursor
-        entries = await self._next_page(scan)
-        return ScanPage(entries, scan.cursor, scan.degraded)
+        page = await self._next_page(scan, None)
+        return ScanPage(page.entries(), scan.cursor, scan.degraded)
 
     async def index_page(
         self,
@@ -735,8 +735,16 @@ class AsyncOperations(AsyncDriver):
         """
         return await self._perform(procedures.admin(self._caller, operation, fields, options))
 
-    async def _next_page(self, scan: Scan) -> list[ScanEntry]:
-        entries = scan.on_page(await self._start(scan.next_page(FutureOperation)))
+    async def _next_page(self, scan: Scan, meanwhile: Callable[[], None] | None) -> Columns:
+        request = scan.next_page(FutureOperation)
+        try:
+            reply = await (self._start(request) if meanwhile is None else self._overlap(request, meanwhile))
+        except BadRequest as error:
+            if not scan.falls_back(error):
+                raise
+            reply = await self._start(scan.next_page(FutureOperation))
+        page = scan.read_page(reply)
         if scan.reread_options is None:
-            return entries
-        return await self._perform(procedures.with_revisions(self._caller, entries, scan.reread_options))
+            return page
+        revised = await self._perform(procedures.with_revisions(self._caller, page.keys, scan.reread_options))
+        return page._replace(revised=revised)

@@ -33,7 +33,7 @@ class AsyncMirror[T](MirrorState[T]):
             changes = await cleanup.enter_async_context(self._open_watch())
             self._attach(changes.state)
             async for change in changes:
-                if self._apply(change):
+                if self._apply_initial([change, *changes.state.pop_changes()]):
                     break
             else:
                 raise RuntimeError("the client is closed; open a new one")

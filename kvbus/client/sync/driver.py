@@ -309,6 +309,11 @@ class Driver(DefaultOptions, ABC):
             raise outcome
         return outcome
 
+    def _overlap(self, operation: Operation, meanwhile: Callable[[], None]) -> Any:
+        """Run one operation. A client with real connections calls ``meanwhile`` after it has sent the request."""
+        meanwhile()
+        return self._one(operation)
+
     def _many(self, operations: Sequence[Operation]) -> list[Outcome]:
         OwnWrites.record(self._caller, operations)
         for start in range(0, len(operations), CHUNK):

@@ -32,7 +32,7 @@ class Mirror[T](MirrorState[T]):
             changes = cleanup.enter_context(self._open_watch())
             self._attach(changes.state)
             for change in changes:
-                if self._apply(change):
+                if self._apply_initial([change, *changes.state.pop_changes()]):
                     break
             else:
                 raise RuntimeError("the client is closed; open a new one")

@@ -51,6 +51,7 @@ class BusyWatcher(Watcher):
 def cluster(monkeypatch, keyspace):
     monkeypatch.setattr(watch, "_PAGE_KEYS", PAGE_KEYS)
     monkeypatch.setattr(handler, "_PAGE_KEYS", PAGE_KEYS)
+    monkeypatch.setattr(handler, "BULK_KEYS", PAGE_KEYS)
     monkeypatch.setattr(change_log, "_MAX_KEYS", LOG_KEYS)
     cluster = SimulatedCluster(1, KEYSPACES)
     # A new node rejects watches until its Raft groups have leaders.

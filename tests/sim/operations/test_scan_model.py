@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.operations import BULK_KEYS
 from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.mode import Limits
@@ -13,6 +14,7 @@ from kvbus_modes.ap.replica.ranges import ANSWER_WORK
 from kvbus_modes.cp.requests import engine_reads
 from kvbus_storage.lsm.engine import LsmEngine
 from kvbus_storage.memtable import Memtable
+from tests.sim.support.node_requests import ask
 from tests.sim.support.worlds import settled_world
 
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
@@ -115,4 +117,21 @@ def test_a_step_reads_little_more_than_one_page(monkeypatch, mode, reverse):
     monkeypatch.setattr(Memtable, "chunks", counted_chunks)
     monkeypatch.setattr(Node, "step", lambda *arguments: (counts.append(0), step(*arguments)))
     assert len([*client.scan(reverse=reverse, with_values=True)]) == 6000
-    assert 1000 <= max(counts) <= 2 * ANSWER_WORK
+    assert 1000 <= max(counts) <= ANSWER_WORK + (BULK_KEYS if mode == "cp" else ANSWER_WORK)
+
+
+@MODES
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), [(1000, 0), (0, 1000)])
+def test_a_bulk_page_stays_within_its_limit_of_bytes(monkeypatch, mode, key_bytes, value_bytes):
+    monkeypatch.setattr(engine_reads, "PAGE_BYTES", page_bytes := 100_000)
+    monkeypatch.setattr("kvbus_modes.cp.requests.scans.PAGE_BYTES", page_bytes)
+    monkeypatch.setattr("kvbus_modes.ap.coordinator.scans._BULK_BYTES", page_bytes)
+    monkeypatch.setattr("kvbus_modes.ap.replica.ranges._ANSWER_BYTES", page_bytes)
+    world = cluster(monkeypatch, mode, "keys", nodes=1)
+    world.client().put_many({b"%d" % number + bytes(key_bytes): bytes(value_bytes) for number in range(600)})
+    count, cursor = 0, None
+    while not count or cursor:
+        page = ask(world, "n1", "scan", bulk=True, with_values=True, cursor=cursor)
+        count, cursor = count + len(page["keys"]), page["cursor"]
+        assert sum(map(len, page["keys"] + page.get("flat_values", []))) <= 2 * (page_bytes + 1010)
+    assert count == 600

@@ -10,7 +10,7 @@ def test_scan_exposes_the_requested_receipt() -> None:
     scan = Scan(RequestParams("default", 5000, NO_OPTIONS), "p", False, None, {"receipt": True})
     assert dict(scan.next_page(Operation).params.options)["receipt"] is True
 
-    found = Entries(scan, lambda page: page.on_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}}))
+    found = Entries(scan, lambda page, _: page.read_page({"keys": [b"p"], "cursor": None, "receipt": {"acks": 2}}))
     assert found.receipt is None
     assert [entry.key for entry in found] == [b"p"]
     assert found.receipt == {"acks": 2}
