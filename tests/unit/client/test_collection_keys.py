@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from kvbus import InvalidValue
 from kvbus.client.collection.keys import KeyFormat, is_internal, split_key
 from kvbus.core.placement.tags import prefix_tag, tag_of
+from kvbus.core.request import CountedKeys
+from kvbus.wire.counted_keys import uncounted
 
 TEXTS = st.text("\0 !#$%&/07BDadu{|}~é\U0001f600", max_size=4) | st.text(max_size=4)
 INTEGERS = st.integers(-12, 12) | st.integers(1 - 10**20, 10**20 - 1)
@@ -74,6 +76,19 @@ def test_a_page_decodes_exactly_the_keys_that_encode_to_the_same_bytes(keys, own
     for stored, key in zip(page, keys.decode_all(page), strict=True):
         assert key is None or keys.encode(key) == stored
         assert [key] == keys.decode_all([stored])
+
+
+@given(FORMATS, st.sampled_from(["a", ("a",), ("é", 7), (7, UUID(int=10), "x")]), st.data())
+def test_columns_and_the_count_of_a_node_agree_with_single_keys(keys, usual, data):
+    page, start = [keys.encode(usual)] * 20, len(keys.prefix_of(()))
+    counted = CountedKeys(len(keys.prefix.encode()), keys._hash_tag)
+    assert (keys._decode_columns(page), uncounted(page, counted)) == ([usual] * 20, [])
+    at, cut = data.draw(st.sampled_from([0, 9, 19])), data.draw(st.integers(start, len(page[0])))
+    added = data.draw(st.sampled_from([b"", b"\n" + page[0], *(bytes([each]) for each in b"#%|{}du0 A\n\x7f\xff")]))
+    page[at] = page[at][:cut] + added + page[at][cut + data.draw(st.integers(0, 1)) :]
+    singles = [keys.decode_all([stored])[0] for stored in page]
+    assert keys.decode_all(page) == singles
+    assert uncounted(page, counted) in ([[page[at]]] if singles[at] is None else [[], [page[at]]])
 
 
 @pytest.mark.parametrize("stored", [b"a b", b"a#b", b"%d7#", b"%ux#", b"\xff", b"{a}#", b""])
