@@ -53,7 +53,12 @@ AREAS = {
             "unit/cp/test_history.py",
             "sim/client/test_change_feeds.py",
             "sim/keyspaces/test_feed_with_other_features.py",
+            "sim/backup/test_archiving.py",
         ),
+    ),
+    "archive": Area(
+        files=(*_in("kvbus/backup", "archive archiver periods"), "modes/kvbus_modes/cp/change_export.py"),
+        tests=("unit/cli/test_archive_objects.py", "sim/backup/test_archiving.py"),
     ),
     "indexes": Area(
         files=(
