@@ -11,9 +11,11 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.locator import Locator
 from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.typed.values import decode_value
+from kvbus.core.topology.features import DIRECT_OPTIONS
+from kvbus.core.typed.values import PLAIN, decode_value
 from kvbus.ports.direct_reader import DirectReader, Redirect
 from kvbus.ports.mode import Mode, ModeContext
+from kvbus.wire.typed_fields import WireValue, to_wire
 
 _BUSY_OPERATIONS = 4
 """With this many operations in one tick, coordinated gets are cheaper, because they share their peer messages."""
@@ -48,6 +50,10 @@ class DirectGetHandler:
             for name, (locator, reader) in self._served.items()
         }
 
+    def takes_options(self) -> bool:
+        """Return whether every member accepts ``with_ttl`` and ``any_type`` in a direct get."""
+        return self._context.all_support(DIRECT_OPTIONS)
+
     def step(self, tick: Tick, is_serving: bool, out: Effects) -> None:
         """Reply to the tick's direct gets. The modes must have processed the tick's other input."""
         context, operations = self._context, len(tick.direct_gets)
@@ -76,20 +82,32 @@ class DirectGetHandler:
             if (stamp := reader.stamp(engine_key, out)) is not None:
                 fields["stamp"] = stamp
             return
-        result = reader.read(keyspace, engine_key, get.quorum, tick, out)
+        result = reader.read(keyspace, engine_key, get, tick, out)
         if isinstance(result, Redirect):
             fields["leader"] = result.leader
-        elif result is not None and (values := _plain(result.values) if keyspace.typed else result.values) is not None:
-            fields["stamp"], fields["values"] = result.stamp, values
-            fields[self._modes[keyspace.mode].token_name] = result.token
+            return
+        if result is None or (get.any_type and not keyspace.typed):
+            return
+        if (values := _decoded(result.values, get.any_type) if keyspace.typed else result.values) is None:
+            return
+        fields["stamp"] = result.stamp
+        if get.with_ttl and any(ttls_ms := result.ttls_ms):
+            fields["ttls_ms"] = ttls_ms
+            if None not in ttls_ms:
+                fields["expires_at_ms"] = tick.wall_ms + max(filter(None, ttls_ms))
+        fields["values"], fields[self._modes[keyspace.mode].token_name] = values, result.token
+        if get.any_type and dict in map(type, values):
+            fields["any_type"] = True
 
 
-def _plain(encoded: list[bytes]) -> list[bytes] | None:
-    """Decode a typed value. Return None for a collection or a malformed value, whose error a coordinator reports."""
+def _decoded(encoded: list[bytes], any_type: bool) -> list[WireValue] | None:
+    """Decode a typed value. Return None if it is malformed or has the wrong type, which a coordinator reports."""
     if not encoded:
         return []
     try:
-        value = decode_value(encoded[0]).value
+        typed = decode_value(encoded[0])
     except ValueError:
         return None
-    return None if value is None else [value]
+    if any_type and not encoded[0].startswith(PLAIN):
+        return [to_wire(typed)]
+    return None if typed.value is None else [typed.value]

@@ -15,10 +15,12 @@ from kvbus.client.api.operation import Operation
 from kvbus.client.machine.leader_hints import LeaderHints
 from kvbus.client.machine.node_selection import NodeLinks
 from kvbus.client.machine.routing import RoutingTable
-from kvbus.client.replies import Fields, Outcome, plain_outcome
+from kvbus.client.replies import WITH_TTL, Fields, MalformedReply, Outcome, outcomes, plain_outcome
 from kvbus.core.request import MAX_DEADLINE_MS
 from kvbus.wire.plain_direct_gets import encode_direct_get
 
+_OPTIONS = frozenset({WITH_TTL, ("any_type", True)})
+"""The options that change only the form of the reply. Any other option needs a coordinator."""
 _MIN_DEADLINE_SECONDS = 0.2
 """A get with less time left is not sent directly, because a fallback might not finish."""
 _MAX_KEY_BYTES = 1024
@@ -99,7 +101,9 @@ class DirectGets:
         In an AP keyspace, the coordinator returns the value, because it has seen this client's earlier operations.
         """
         (keyspace, _, options, _), key, seconds = get.params, get.key, get.deadline - now
-        if options or get.tries or not key or len(key) > _MAX_KEY_BYTES or seconds < _MIN_DEADLINE_SECONDS:
+        if get.tries or not key or len(key) > _MAX_KEY_BYTES or seconds < _MIN_DEADLINE_SECONDS:
+            return []
+        if options and not (table.has_direct_options and _OPTIONS.issuperset(options)):
             return []
         first, raft_group = coordinator, None
         if keyspace in table.raft_keyspaces:
@@ -117,7 +121,7 @@ class DirectGets:
             if not self._is_available(address, now):
                 return []
         positions, is_counted = (*nodes.values(),), keyspace in self._counted
-        body = encode_direct_get(request_id, keyspace, key, table.epoch, positions, previous_us, is_counted)
+        body = encode_direct_get(request_id, keyspace, key, table.epoch, positions, previous_us, is_counted, options)
         late_at = now + min(_SILENCE_SECONDS, seconds / 4)
         self.attempt = _Attempt(request_id, get, nodes, raft_group, now, late_at, len(nodes))
         self.awaited.update(dict.fromkeys(nodes, self.attempt))
@@ -207,7 +211,13 @@ def _add_response(attempt: _Attempt, address: str, reply: Fields) -> bool:
         values, token = reply["values"], reply.get("rev", reply.get("ctx"))
         if type(values) is not list or not isinstance(token, (bytes, int)):
             return False
-        attempt.outcome = plain_outcome(cast("list[bytes]", values), token)
+        if options := attempt.operation.params.options:
+            try:
+                (attempt.outcome,) = outcomes("get", 1, False, reply, with_ttl=WITH_TTL in options)
+            except MalformedReply:
+                return False
+        else:
+            attempt.outcome = plain_outcome(cast("list[bytes]", values), token)
     attempt.stamp = stamp
     attempt.missing -= 1
     return attempt.missing > 0 or attempt.outcome is not None

@@ -13,7 +13,8 @@ from kvbus.client.machine.node_selection import NodeLinks, Reason
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
-from kvbus.errors import ClientError, RequestTimeout, WrongType
+from kvbus.core.topology.features import DIRECT_OPTIONS, FEATURES
+from kvbus.errors import ClientError, RequestTimeout, Unsupported, WrongType
 from kvbus.sim import network
 from kvbus.sim.client import SimClient
 from kvbus.sim.network import BadLine
@@ -118,6 +119,48 @@ def test_direct_get_returns_the_same_reply_as_a_coordinator(mode, settings):
     replies = [(reply, reply.rev) for reply in map(client.get, keys)]
     assert world.ops == ["direct_get"] * 4 * settings.get("r", 2)
     assert replies == [(reply, reply.rev) for reply in map(single.get, keys)]
+
+
+@both_modes
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_direct_get_returns_the_same_ttls_and_collections_as_a_coordinator(mode, is_typed):
+    def described(reply):
+        has_ttls = [ttl_ms is not None for ttl_ms in reply.ttls_ms]
+        content = reply.typed_value if is_typed else reply.values
+        return type(reply), reply, reply.rev, content, has_ttls, getattr(reply, "expires_at_ms", None)
+
+    world = Cluster(mode, settings={"typed": is_typed})
+    single, keys = world.client("n1"), [b"k", b"absent", b"brief", b"touched", b"other"]
+    single.put(b"brief", b"v", ttl_ms=60_000)
+    single.put(b"touched", b"v")
+    single.touch(b"touched", ttl_ms=1 << 40)
+    if is_typed:
+        single.set_fields(b"other", {b"field": b"v"})
+        single.touch(b"other", ttl_ms=60_000)
+    elif mode == "ap":
+        single.put(b"other", b"v", ttl_ms=60_000)
+        single.put(b"other", b"sibling", ctx=b"")
+    client = world.connect()
+    replies = [client.get(key, with_ttl=True, any_type=is_typed) for key in keys]
+    assert world.ops == DIRECT * len(keys)
+    expected = [single.get(key, with_ttl=True, any_type=is_typed) for key in keys]
+    assert [*map(described, replies)] == [*map(described, expected)]
+    assert replies[2].ttl_ms == pytest.approx(expected[2].ttl_ms, abs=50)
+
+
+@both_modes
+def test_coordinator_refuses_any_type_in_an_untyped_keyspace(mode):
+    with pytest.raises(Unsupported, match="only typed keyspaces"):
+        Cluster(mode).connect().get(b"k", any_type=True)
+
+
+def test_get_with_a_ttl_uses_a_coordinator_while_a_member_would_refuse_the_option(monkeypatch):
+    monkeypatch.delitem(FEATURES, DIRECT_OPTIONS)
+    world = Cluster("cp")
+    client = world.connect()
+    assert client.get(b"k", with_ttl=True).ttl_ms is None
+    client.get(b"k")
+    assert world.ops == ["get", *DIRECT]
 
 
 @both_modes

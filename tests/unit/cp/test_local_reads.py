@@ -8,6 +8,7 @@ import pytest
 from kvbus.consensus.messages import Output
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.quorum import mask_of
+from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.cp import frames
@@ -118,7 +119,8 @@ def engine_key(world, node):
 
 def direct_get(world, node, quorum, **keyspace):
     reader, tick = world.nodes[node].modes["cp"].direct_reader, Tick(world.time.now, 0)
-    return reader.read(replace(world.keyspace, **keyspace), engine_key(world, node), mask_of(quorum), tick, Effects())
+    get = DirectGet(None, "default", b"", 0, node, mask_of(quorum), with_ttl=False, any_type=False)
+    return reader.read(replace(world.keyspace, **keyspace), engine_key(world, node), get, tick, Effects())
 
 
 def test_half_of_the_voters_confirm_no_direct_get():
@@ -129,7 +131,7 @@ def test_half_of_the_voters_confirm_no_direct_get():
 
 def test_direct_get_adds_the_keyspaces_base_to_the_revision():
     world, nodes = one_group()
-    *_, revision = direct_get(world, nodes[0], nodes, rev_base=1000)
+    revision = direct_get(world, nodes[0], nodes, rev_base=1000).token
     assert revision == world.ask(0, "get", key=b"k")["rev"] + 1000
 
 
