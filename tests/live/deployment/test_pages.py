@@ -72,6 +72,7 @@ def recipe(addresses: list[str], text: str) -> Iterator[IO[str]]:
         "docs/guides/python-client.md",
         RECIPES,
         "docs/guides/transactions.md",
+        "docs/reference/queues.md",
         "docs/guides/counters-sets-maps.md",
     ],
 )
@@ -107,21 +108,3 @@ def test_election_recipe_leads_again_after_losing_the_lock(addresses: list[str])
         client.delete("leader")
         assert next(line for line in candidate if line != first_term) == "no longer the leader\n"
         assert int(candidate.readline().split()[-1]) > int(first_term.split()[-1])
-
-
-def test_queue_recipe_runs_each_job_once_even_after_a_worker_dies(addresses: list[str]) -> None:
-    with Client(addresses, keyspace="bank") as client:
-        client.put("job/1", "of the dead")
-        client.cas("job/1/claim", "a dead worker", rev=0, ttl_ms=3000)
-        command = recipe_command(addresses, 'watch("job/")')
-        workers = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
-        try:
-            client.put_many({f"job/{number}": f"{number}" for number in range(2, 12)}, raise_on_error=True)
-            for _ in client.watch("job/", beat_s=0.5):
-                if not [*client.scan("job/")]:
-                    break
-        finally:
-            for each in workers:
-                each.terminate()
-        done = [line for each in workers for line in each.communicate()[0].splitlines()]
-    assert sorted(done) == sorted(f"doing {work!r}" for work in [b"of the dead", *(b"%d" % n for n in range(2, 12))])

@@ -15,7 +15,10 @@ from pydantic import AfterValidator
 from kvbus import (
     AsyncClient,
     AsyncCollection,
+    AsyncFailedJob,
     AsyncIndex,
+    AsyncJob,
+    AsyncQueue,
     BadRequest,
     Conflict,
     InvalidValue,
@@ -65,6 +68,31 @@ def _indexed(kvbus_cluster):
         by_rank(client).create()
         records = {key: {"rank": -number if number % 2 else [number]} for key, number in NUMBERS.items()}
         client.collection("r/").put_many(records)
+        jobs(client).stats()
+
+
+def jobs(client):
+    return client.queue("job/", int, max_attempts=1)
+
+
+async def run_job(client, key):
+    """Use every call of a job. The other call of the test may take it first."""
+    await (queue := jobs(client)).put(1, tag=key)
+    if job := await queue.claim():
+        async with job:
+            await job.extend()
+            await client.transact(job.ack)
+
+
+async def fail_job(client, key):
+    await (queue := jobs(client)).put(1, tag=key)
+    if job := await queue.claim():
+        await job.retry()
+    async for failed in queue.failed():
+        await failed.requeue()
+        await failed.delete()
+    if job := await queue.claim():
+        await job.ack()
 
 
 async def transact(client, key):
@@ -96,6 +124,8 @@ def lock_options():
 ASYNC_CALLS = {
     "transact": transact,
     "cas": cas,
+    "queue": run_job,
+    "queue.failed": fail_job,
     "lock": lambda client, key: hold(client.lock(key, **lock_options())),
     "semaphore": lambda client, key: hold(client.semaphore(key, 1, **lock_options())),
     "watch": lambda client, key: enter(client.watch(key)),
@@ -135,6 +165,10 @@ SHARED_CALLS = {
     "collection.modify": lambda client, key: client.collection(f"{key}/", int).modify("k", lambda old: 1),
     "collection.page": lambda client, key: client.collection(f"{key}/", int).page(),
     "index_page": lambda client, key: client.index_page(by_rank(client).id, "r/"),
+    "queue.put": lambda client, key: jobs(client).put(1, delay_ms=3_600_000),
+    "queue.claim": lambda client, key: jobs(client).claim(),
+    "queue.cancel": lambda client, key: jobs(client).cancel("unknown"),
+    "queue.stats": lambda client, key: jobs(client).stats(),
     "index.page": lambda client, key: by_rank(client).page(),
     "index.count": lambda client, key: by_rank(client).count(),
     "index.drop": lambda client, key: client.collection("r/").index("text:other").drop(),
@@ -210,14 +244,22 @@ def test_every_method_of_the_client_is_covered():
     assert methods - {*ASYNC_CALLS, *SHARED_CALLS, *LISTINGS} == {"from_url", "close"}
 
 
-@pytest.mark.parametrize("owner", [AsyncClient, AsyncCollection, AsyncIndex])
+@pytest.mark.parametrize("owner", [AsyncClient, AsyncCollection, AsyncIndex, AsyncQueue, AsyncJob, AsyncFailedJob])
 def test_every_awaitable_method_is_a_coroutine_function(owner):
     """Frameworks such as Starlette call any other function in a thread, in which it finds no event loop."""
     methods = {name: each for name, each in getmembers(owner, callable) if name[0] != "_" and name != "from_url"}
     unmarked = {name for name, each in methods.items() if not iscoroutinefunction(each)}
-    iterators = {"scan", "items", "keys", "watch", "changes", "misfits"}
+    iterators = {"scan", "items", "keys", "watch", "changes", "misfits", "consume", "failed"}
     conversions = {"hash_tag", "encode_key", "decode_key"}
-    assert unmarked - iterators - conversions <= {"collection", "lock", "semaphore", "mirror", "within", "index"}
+    assert unmarked - iterators - conversions <= {
+        "collection",
+        "lock",
+        "semaphore",
+        "mirror",
+        "within",
+        "index",
+        "queue",
+    }
 
 
 @seeded

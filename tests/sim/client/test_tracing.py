@@ -82,6 +82,24 @@ def test_each_request_of_an_index_has_a_span(kvbus_cluster, traces):
     assert [span.name for span in traces.spans()[created:]] == [*["index_page default"] * 3, "admin default"]
 
 
+@pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": {"mode": "cp"}})
+@pytest.mark.asyncio
+async def test_each_call_of_a_queue_has_one_span_and_renewals_join_no_trace(kvbus_cluster, traces):
+    async with kvbus_cluster.async_client() as client:
+        queue = client.queue("job/", lease_ms=6000)
+        await queue.stats()
+        created = len(traces.spans())
+        with traces.span("work"):
+            await queue.put("secret", delay_ms=2000)
+            async with await queue.claim(wait_ms=3000) as job:
+                await asyncio.sleep(3)
+                await job.ack()
+    names = ["queue.put", "queue.claim", "txn", "job.ack", "job.finish"]
+    assert traces.column("db.operation.name")[created:] == names
+    assert traces.parents()[created:] == ["work", "work", None, "work", "work"]
+    assert traces.column("kvbus.node")[-2] == "n1"
+
+
 @pytest.mark.asyncio
 async def test_spans_report_outcomes_and_retries(kvbus_cluster, traces):
     async with kvbus_cluster.async_client(keyspace="shop") as client:
