@@ -1,0 +1,1 @@
+"""Queries, counts and indexed writes, compared with MongoDB."""
