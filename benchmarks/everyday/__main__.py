@@ -4,7 +4,11 @@ Each call is made by one caller, through the blocking client, asyncio, the comma
 median of the rounds. The CPU time is that of the caller, the gateway and the nodes together. With ``--baseline``,
 another installation of kvbus gets its own cluster, and the two take turns. With ``--mongodb``, the baseline is a
 replica set of MongoDB, which has only the blocking client's cases and ignores ``--ttl-ms``. Neither store encrypts its
-traffic, and both fsync a write on two members. MongoDB's primary serves reads without asking the other members.
+traffic, and both fsync a write on two members.
+
+Each comparison of reads has equal guarantees. Beside a CP keyspace, MongoDB uses the read concern ``linearizable``. The
+cases whose name begins with "stale" compare ``stale=True`` with the read concern ``majority``, with which the primary
+asks no other member. MongoDB also uses that read concern beside an AP keyspace.
 """
 
 import json
@@ -94,16 +98,16 @@ def main(
         pythons["baseline"] = ["env", "-u", "PYTHONPATH", "PYTHONSAFEPATH=1", str(baseline.absolute())]
     load: dict[str, object] = {"keys": keys, "value_bytes": value_bytes, "ttl_ms": ttl_ms}
     headings = ["ms", "CPU ms", *(["baseline ms", "CPU ms", "speed-up", "in CPU time"] if baseline or mongodb else [])]
-    print(f"{'case':46}", *(f"{heading:>11}" for heading in headings))
+    print(f"{'case':48}", *(f"{heading:>11}" for heading in headings))
     for mode in modes or ("cp", "ap"):
         with TemporaryDirectory(prefix="everyday-") as folder, Children(Path(folder)) as children:
             stores = [_start_kvbus(children, name, python, mode, load) for name, python in pythons.items()]
             if mongodb:
-                stores.append(_start_mongodb(children, load))
+                stores.append(_start_mongodb(children, {**load, "mode": mode}))
             for case in stores[0].cases:
                 if case in stores[-1].cases and (not words or any(word in case for word in words)):
                     figures = _compare(stores, case, rounds, seconds)
-                    print(f"{mode} {case:43}", *(f"{figure:11.2f}" for figure in figures), flush=True)
+                    print(f"{mode} {case:45}", *(f"{figure:11.2f}" for figure in figures), flush=True)
 
 
 def _compare(stores: Sequence[Store], case: str, rounds: int, seconds: float) -> list[float]:

@@ -24,6 +24,9 @@ import redis
 from kvbus import AsyncClient, Client, Collection
 
 TENANT_KEYS = 100
+STALE = "stale: "
+"""The prefix of the reads that ask no other member in a CP keyspace or a replica set."""
+_INCREMENT_SCRIPT = "return redis.call('INCR', KEYS[1])"
 _HOST = "127.0.0.1"
 _DEADLINE_MS = 60_000
 _START_SECONDS = 60
@@ -51,13 +54,8 @@ class Calls:
     def cases(self) -> dict[str, Callable[[], object]]:
         client, run, total = self._client, self._runner.run, len(self._data.keys)
         cases: dict[str, Callable[[], object]] = {
-            "list one tenant, with hash tags": lambda: expect([*self._tagged.items(self._tenant())], TENANT_KEYS),
-            "list one tenant, default placement": lambda: expect([*self._plain.items(self._tenant())], TENANT_KEYS),
-            "list the last ten of one tenant": lambda: [*self._tagged.items(self._tenant(), reverse=True, limit=10)],
-            "list all values": lambda: expect([*self._tagged.items()], total),
-            "count one tenant": lambda: expect(range(self._tagged.count(self._tenant())), TENANT_KEYS),
-            "count all keys": lambda: expect(range(self._tagged.count()), total),
-            "get 100 values": lambda: self._tagged.get_many(random.sample(self._data.keys, 100)),
+            **self._reads(),
+            "get one value by subscript": lambda: self._tagged[self._key()],
             "put 1,000 values and clear them": self._put_and_clear,
             "start a watch without initial values": self._start_watch,
             "asyncio: list one tenant": lambda: expect(run(self._list(self._tenant())), TENANT_KEYS),
@@ -70,15 +68,36 @@ class Calls:
                 self._name(), json.dumps(self._data.value), px=self._options["ttl_ms"]
             ),
             "Redis: MGET of 100": lambda: self._redis.mget([self._name() for _ in range(100)]),
+            "Redis: 100 pipelined GET commands": self._get_pipelined,
             "Redis: SCAN of one tenant": lambda: cast("Any", self._redis).scan(0, f"{self._tenant()[0]}/*", 1000),
             "HTTP: get": lambda: self._fetch(f"/d/%7B{self._tenant()[0]}%7D%23%25d{7:020}%23"),
             "HTTP: list one tenant": lambda: self._fetch(f"?with_values=true&prefix=d/%7B{self._tenant()[0]}%7D"),
         }
         if self._options["mode"] == "cp":
+            cases |= {STALE + name: call for name, call in self._reads(stale=True).items()}
             cases["increment"] = lambda: client.incr("n")
             cases["transaction on two keys"] = lambda: client.transact(_transfer, keyspace="tagged")
             cases["Redis: INCR"] = lambda: self._redis.incr("n")
+            cases["Redis: HINCRBY in 100 fields"] = lambda: self._redis.hincrby(self._hash, "f7")
+            cases["Redis: script with one INCR"] = lambda: self._redis.eval(_INCREMENT_SCRIPT, 1, "n")
         return cases
+
+    def _reads(self, **options: Any) -> dict[str, Callable[[], object]]:
+        keys, tenant = self._data.keys, self._tenant
+        return {
+            "list one tenant, with hash tags": lambda: expect([*self._tagged.items(tenant(), **options)], TENANT_KEYS),
+            "list one tenant, default placement": lambda: expect(
+                [*self._plain.items(tenant(), **options)], TENANT_KEYS
+            ),
+            "list the last ten of one tenant": lambda: [
+                *self._tagged.items(tenant(), reverse=True, limit=10, **options)
+            ],
+            "list all values": lambda: expect([*self._tagged.items(**options)], len(keys)),
+            "count one tenant": lambda: expect(range(self._tagged.count(tenant(), **options)), TENANT_KEYS),
+            "count all keys": lambda: expect(range(self._tagged.count(**options)), len(keys)),
+            "get one value": lambda: self._tagged.get(self._key(), **options),
+            "get 100 values": lambda: self._tagged.get_many(random.sample(keys, 100), **options),
+        }
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of this process, its commands and its gateway."""
@@ -90,8 +109,11 @@ class Calls:
     def _tenant(self) -> tuple[str]:
         return (random.choice(self._data.tenants),)
 
+    def _key(self) -> tuple[str, int]:
+        return random.choice(self._data.keys)
+
     def _name(self) -> str:
-        return "{}/{}".format(*random.choice(self._data.keys))
+        return "{}/{}".format(*self._key())
 
     @cached_property
     def _tagged(self) -> Collection[Any]:
@@ -156,6 +178,17 @@ class Calls:
         items = {f"{tenant}/{number}": value for tenant, number in self._data.keys}
         self._client.put_many(items, keyspace="redis", ttl_ms=self._options["ttl_ms"], raise_on_error=True)
         return gateway
+
+    @cached_property
+    def _hash(self) -> str:
+        self._client.set_fields("h", {f"f{number}": "0" for number in range(100)}, keyspace="redis")
+        return "h"
+
+    def _get_pipelined(self) -> None:
+        pipeline = cast("Any", self._redis).pipeline(transaction=False)
+        for _ in range(100):
+            pipeline.get(self._name())
+        assert None not in pipeline.execute()
 
     def _fetch(self, path: str) -> None:
         _, connection = self._tagged, self._gateway[1]

@@ -12,43 +12,55 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from benchmarks.everyday.calls import TENANT_KEYS, Data, expect, serve
+from benchmarks.everyday.calls import STALE, TENANT_KEYS, Data, expect, serve
 
 
 class Calls:
     """The client and the documents of the cases."""
 
     def __init__(self, options: dict[str, Any]) -> None:
-        self._data = Data(options)
+        self._data, self._is_cp = Data(options), options["mode"] == "cp"
         self._client = import_module("pymongo").MongoClient(options["url"])
         self._values, self._fresh, self._numbers = (self._client.everyday[name] for name in ("d", "n", "c"))
         self._values.insert_many({"_id": _id_of(*key), **self._data.value} for key in self._data.keys)
         self._numbers.insert_many({"_id": key, "n": 0} for key in ("n", "b1", "b2"))
 
     def cases(self) -> dict[str, Callable[[], object]]:
-        values, total = self._values, len(self._data.keys)
+        concern = import_module("pymongo.read_concern").ReadConcern("linearizable")
+        # An AP keyspace is not linearizable either.
+        reads = self._reads(self._values.with_options(read_concern=concern) if self._is_cp else self._values)
         return {
-            "list one tenant, with hash tags": self._list_tenant,
-            "list one tenant, default placement": self._list_tenant,
-            "list the last ten of one tenant": lambda: values.find(self._tenant()).sort("_id", -1).limit(10).to_list(),
-            "list all values": lambda: expect(values.find().to_list(), total),
-            "count one tenant": lambda: expect(range(values.count_documents(self._tenant())), TENANT_KEYS),
-            "count all keys": lambda: expect(range(values.count_documents({})), total),
-            "get 100 values": self._get_many,
+            **reads,
+            **{STALE + name: call for name, call in self._reads(self._values).items()},
+            "get one value by subscript": reads["get one value"],
             "put 1,000 values and clear them": self._put_and_clear,
             "increment": lambda: self._numbers.find_one_and_update({"_id": "n"}, {"$inc": {"n": 1}}),
             "transaction on two keys": self._transact,
         }
 
+    def _reads(self, values: Any) -> dict[str, Callable[[], object]]:
+        keys = self._data.keys
+
+        def list_tenant() -> None:
+            expect(values.find(self._tenant()).to_list(), TENANT_KEYS)
+
+        def get_many() -> None:
+            ids = [_id_of(*key) for key in random.sample(keys, 100)]
+            expect(values.find({"_id": {"$in": ids}}).to_list(), 100)
+
+        return {
+            "list one tenant, with hash tags": list_tenant,
+            "list one tenant, default placement": list_tenant,
+            "list the last ten of one tenant": lambda: values.find(self._tenant()).sort("_id", -1).limit(10).to_list(),
+            "list all values": lambda: expect(values.find().to_list(), len(keys)),
+            "count one tenant": lambda: expect(range(values.count_documents(self._tenant())), TENANT_KEYS),
+            "count all keys": lambda: expect(range(values.count_documents({})), len(keys)),
+            "get one value": lambda: values.find_one({"_id": _id_of(*random.choice(keys))})["level"],
+            "get 100 values": get_many,
+        }
+
     def _tenant(self) -> dict[str, object]:
         return _range_of(random.choice(self._data.tenants))
-
-    def _list_tenant(self) -> None:
-        expect(self._values.find(self._tenant()).to_list(), TENANT_KEYS)
-
-    def _get_many(self) -> None:
-        ids = [_id_of(*key) for key in random.sample(self._data.keys, 100)]
-        expect(self._values.find({"_id": {"$in": ids}}).to_list(), 100)
 
     def _put_and_clear(self) -> None:
         tenant = os.urandom(4).hex()
