@@ -63,8 +63,8 @@ AREAS = {
     "indexes": Area(
         files=(
             *_in("kvbus/core/indexes", "definition encoding query"),
-            *_in("modes/kvbus_modes/cp/indexes", "builder empty_ranges maintenance reads records"),
-            "modes/kvbus_modes/cp/requests/index_queries.py",
+            *_in("modes/kvbus_modes/cp/indexes", "builder empty_ranges maintenance records"),
+            *_in("modes/kvbus_modes/cp/requests", "index_queries index_reads"),
             "kvbus/cluster/index_changes.py",
         ),
         tests=(

@@ -56,7 +56,7 @@ class Answer(NamedTuple):
     started_at: float
     ended_at: float
     rows: Sequence[tuple[bytes, Ticket]] | None
-    count: int
+    counted: int
     is_complete: bool
 
 
@@ -84,8 +84,8 @@ def _problems(answer: Answer, possible: Mapping[bytes, Sequence[Ticket | None]])
     certain = [key for key, tickets in possible.items() if all(query.matches(key, each) for each in tickets)]
     if answer.rows is None:
         most = sum(any(query.matches(key, each) for each in tickets) for key, tickets in possible.items())
-        if not len(certain) * answer.is_complete <= answer.count <= most:
-            yield f"counted {answer.count} records, but {len(certain)} to {most} match"
+        if not len(certain) * answer.is_complete <= answer.counted <= most:
+            yield f"counted {answer.counted} records, but {len(certain)} to {most} match"
         return
     for key, ticket in answer.rows:
         if not query.matches(key, ticket):

@@ -4,9 +4,8 @@ import pytest
 
 from kvbus import BadRequest, IndexNotReady
 from kvbus.core.indexes.definition import Definition, Field
-from kvbus_modes.cp.indexes import reads
 from kvbus_modes.cp.indexes.builder import IndexBuilder
-from kvbus_modes.cp.requests import index_queries
+from kvbus_modes.cp.requests import index_queries, index_reads
 from tests.sim.support.indexes import (
     BY_RANK,
     BY_STATUS,
@@ -96,13 +95,13 @@ def test_stale_query_returns_the_same_records(shared, client):
 @pytest.mark.parametrize("reverse", [False, True])
 def test_groups_that_stop_early_omit_nothing(client, monkeypatch, reverse):
     everything, misfits = rows(client, reverse=reverse), rows(client, BY_STATUS, misfits=True, reverse=reverse)
-    whole_chunks = reads.iterate_chunks
+    whole_chunks = index_reads.iterate_chunks
 
     def single_entries(*arguments, **named):
         for keys, entries in whole_chunks(*arguments, **named):
             yield from (([key], [entry]) for key, entry in zip(keys, entries, strict=True))
 
-    monkeypatch.setattr(reads, "iterate_chunks", single_entries)
+    monkeypatch.setattr(index_reads, "iterate_chunks", single_entries)
     monkeypatch.setattr(index_queries, "_EXAMINED_ENTRIES", 1)
     monkeypatch.setattr(index_queries, "_MIN_GROUP_ENTRIES", 5)
     assert rows(client, reverse=reverse) == everything
@@ -192,12 +191,12 @@ def test_head_of_a_queue_skips_the_deleted_entries_once(cluster, monkeypatch):
     def first_key(**bounds):
         return [*client.index_page(BY_RANK.id, "t/{", limit=1, **bounds).keys, None][0]
 
-    client, starts, whole_chunks = cluster.client("n1"), [], reads.iterate_chunks
+    client, starts, whole_chunks = cluster.client("n1"), [], index_reads.iterate_chunks
     client.put_many(TICKETS)
     client.delete_many([*TICKETS][:50])
     assert [first_key(start="0"), first_key(equal=["null"])] == [[*TICKETS][50], None]
     monkeypatch.setattr(
-        reads, "iterate_chunks", lambda *arguments: starts.append(arguments[1]) or whole_chunks(*arguments)
+        index_reads, "iterate_chunks", lambda *arguments: starts.append(arguments[1]) or whole_chunks(*arguments)
     )
     assert first_key(start="0") == [*TICKETS][50]
     assert sum(start.endswith(key[3:]) for start in starts for key in [*TICKETS][50:]) >= 1
