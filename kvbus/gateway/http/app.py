@@ -43,7 +43,8 @@ class App:
         try:
             self._check(request)
             if (page := self.pages.get(scope["path"])) is not None:
-                _require_method(request, ["GET"])
+                if _served_method(request) != "GET":
+                    raise _wrong_method(["GET"])
                 response = page()
             else:
                 check_origin(request)
@@ -72,17 +73,20 @@ class App:
             check_host(request, self.hosts)
 
     def _route(self, request: Request) -> tuple[Operation, Mapping[str, bytes]]:
-        raw_path = request.scope["raw_path"]
-        routes = {each.method: (each, path) for each in self.operations if (path := each.match(raw_path)) is not None}
-        if not routes:
-            raise Refused(404, "unknown_path", "there is no such path; keys are at /v1/kv/KEYSPACE/KEY")
-        return routes[_require_method(request, list(routes))]
+        raw_path, method = request.scope["raw_path"], _served_method(request)
+        for each in self.operations:
+            if each.method == method and (path := each.match(raw_path)) is not None:
+                return each, path
+        if allowed := [each.method for each in self.operations if each.match(raw_path) is not None]:
+            raise _wrong_method(allowed)
+        raise Refused(404, "unknown_path", "there is no such path; keys are at /v1/kv/KEYSPACE/KEY")
 
 
-def _require_method(request: Request, allowed: list[str]) -> str:
+def _served_method(request: Request) -> str:
     """Return the method that serves a request. HEAD is served like GET, and the server omits the body."""
-    method = "GET" if request.method == "HEAD" else request.method
-    if method not in allowed:
-        names = ", ".join([*allowed, "HEAD"] if "GET" in allowed else allowed)
-        raise Refused(405, "wrong_method", f"this path supports only {names}", {"allow": names})
-    return method
+    return "GET" if request.method == "HEAD" else request.method
+
+
+def _wrong_method(allowed: list[str]) -> Refused:
+    names = ", ".join([*allowed, "HEAD"] if "GET" in allowed else allowed)
+    return Refused(405, "wrong_method", f"this path supports only {names}", {"allow": names})
