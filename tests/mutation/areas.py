@@ -141,6 +141,9 @@ AREAS = {
             "sim/client/test_direct_gets.py",
         ),
     ),
+    "gateway": Area(
+        files=("kvbus/gateway/redis/requests/snapshots.py",), tests=("sim/gateway/test_redis_single_reads.py",)
+    ),
     "client": Area(
         files=(
             "kvbus/client/api/lease.py",
