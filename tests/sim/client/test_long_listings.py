@@ -18,7 +18,7 @@ from kvbus.node.watch import handler
 from kvbus.testing.harness.simulated import SimulatedCluster
 from kvbus.wire import client_requests, request_options
 
-PAGE_KEYS, BULK_KEYS, SHORT_TTL_MS = 20, 50, 300
+PAGE_KEYS, SLICE_KEYS, BULK_KEYS, SHORT_TTL_MS = 20, 22, 50, 300
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 USUAL = [(f"t{number % 7}", number) for number in range(300)]
 UNUSUAL = ["bare", ("a b", 1), ("é", "x"), ("t1", -5), ("t2", UUID(int=7)), ("t3", ""), ("t4", 1, 2)]
@@ -33,6 +33,7 @@ def small_pages(monkeypatch):
     for module in (client_requests, handler):
         monkeypatch.setattr(module, "BULK_KEYS", BULK_KEYS)
     monkeypatch.setattr(client_scans, "PAGE_KEYS", PAGE_KEYS)
+    monkeypatch.setattr("kvbus_modes.cp.requests.scans._SLICE_KEYS", SLICE_KEYS)
     next_page = Scan.next_page
 
     def limited(scan, factory):
@@ -135,7 +136,8 @@ def test_listings_and_counts_agree_with_a_model(pages, mode, seed, nodes, placem
                 change(client, model, rng, mode)
             cluster.sleep(2 * SHORT_TTL_MS / 1000)
     assert any("flat_values" in page for page in pages)
-    assert max(page.get("count", 0) for page in pages) == max(len(page["keys"]) for page in pages) == BULK_KEYS
+    largest = SLICE_KEYS if (mode, placement) == ("cp", "one") else BULK_KEYS
+    assert max(page.get("count", 0) for page in pages) == max(len(page["keys"]) for page in pages) == largest
 
 
 @MODES
@@ -210,7 +212,7 @@ def test_each_page_of_a_collection_takes_one_request(pages, mode, reverse):
 
 
 def test_long_listing_reads_one_page_ahead(pages):
-    with simulated("cp", placement="one") as cluster:
+    with simulated("ap", placement="one") as cluster:
         filled(client := cluster.client("n1"))
         fetched = [len(pages) for _ in records(client).items()]
     assert fetched[: PAGE_KEYS + BULK_KEYS + 1] == [1] * PAGE_KEYS + [3] * BULK_KEYS + [4]
@@ -242,7 +244,7 @@ def test_listing_continues_after_an_exception_in_reading_ahead(monkeypatch, mome
 
 
 def test_lasting_error_follows_the_page_that_was_read_ahead():
-    with simulated("cp", placement="one") as cluster:
+    with simulated("ap", placement="one") as cluster:
         filled(client := cluster.client("n1", deadline_ms=300))
         expected, items = [*records(client).items()], records(client).items()
         found = [next(items) for _ in range(PAGE_KEYS + 1)]

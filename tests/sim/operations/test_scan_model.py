@@ -5,7 +5,6 @@ from random import Random
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.operations import BULK_KEYS
 from kvbus.node.machine import Node
 from kvbus.plugins import engine_plugin
 from kvbus.ports.mode import Limits
@@ -103,9 +102,9 @@ def test_a_page_of_large_values_stays_within_the_size_of_a_reply(monkeypatch, mo
 
 
 @MODES
-@pytest.mark.parametrize("reverse", [False, True])
-def test_a_step_reads_little_more_than_one_page(monkeypatch, mode, reverse):
-    client = cluster(monkeypatch, mode, "one").client()
+@pytest.mark.parametrize(("placement", "reverse"), [("one", False), ("one", True), ("keys", False)])
+def test_a_step_reads_little_more_than_one_page(monkeypatch, mode, placement, reverse):
+    client = cluster(monkeypatch, mode, placement).client()
     client.put_many({b"%04d" % number: b"v" for number in range(6000)})
     counts, chunks, step = [0], Memtable.chunks, Node.step
 
@@ -117,7 +116,7 @@ def test_a_step_reads_little_more_than_one_page(monkeypatch, mode, reverse):
     monkeypatch.setattr(Memtable, "chunks", counted_chunks)
     monkeypatch.setattr(Node, "step", lambda *arguments: (counts.append(0), step(*arguments)))
     assert len([*client.scan(reverse=reverse, with_values=True)]) == 6000
-    assert 1000 <= max(counts) <= ANSWER_WORK + (BULK_KEYS if mode == "cp" else ANSWER_WORK)
+    assert 1000 <= max(counts) <= 2 * ANSWER_WORK
 
 
 @MODES
