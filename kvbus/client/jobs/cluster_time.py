@@ -37,6 +37,6 @@ class RecentHello:
     def read(self, caller: Caller, params: RequestParams) -> Procedure[tuple[ClusterFacts, TimeSample]]:
         latest, now = self._latest, caller.clock()
         if latest is None or now - latest[1].asked_at > _MAX_AGE_SECONDS or params.keyspace not in latest[0].keyspaces:
-            facts = yield from cluster_facts(caller, params.deadline_ms, max_age_seconds=0)
+            facts = yield from cluster_facts(caller, params.keyspace, params.deadline_ms, max_age_seconds=0)
             latest = self._latest = facts, TimeSample(facts.time_ms, now, caller.clock())
         return latest

@@ -222,3 +222,10 @@ def test_uninstrument_restores_the_methods():
 def test_tracing_can_be_imported_without_the_private_key_of_opentelemetry(monkeypatch):
     monkeypatch.delattr(context, "_SUPPRESS_INSTRUMENTATION_KEY")
     assert "instrument" in runpy.run_path(find_spec("kvbus.contrib.opentelemetry").origin)
+
+
+def test_a_call_that_begins_with_the_facts_names_its_own_keyspace(kvbus_cluster, traces):
+    client = kvbus_cluster.client()
+    client.queue("job/", keyspace="shop").put(1)
+    client.transact(lambda t: t.put("a", "1") or 1, id="once", result_type=int, keyspace="shop")
+    assert [span.name for span in traces.spans()] == ["queue.put shop", "transact shop"]
