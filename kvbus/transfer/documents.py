@@ -95,7 +95,7 @@ def _document_lists(decoded: object) -> dict[str, Sequence[_Object]]:
         if uses[name] == 1
     }
     # The reply to a query without results has an empty list beside a count of 0. CouchDB counts the whole view instead.
-    may_be_empty = "total_rows" in members or any(
+    may_be_empty = {"total_rows", "rows"} <= members.keys() or any(
         _COUNT.fullmatch(name) and isinstance(member, Number) and member == "0" for name, member in members.items()
     )
     return {

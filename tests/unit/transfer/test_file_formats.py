@@ -424,3 +424,7 @@ def test_metadata_of_an_empty_result_does_not_become_keys(text):
     assert list(entries([text], Columns("_id"))) == []
     with pytest.raises(ConfigError, match="wraps a list of documents"):
         next(entries([text]))
+
+
+def test_total_rows_without_rows_is_an_ordinary_key():
+    assert [key for key, _, _ in read(b'{"total_rows":5,"errors":[]}')[0]] == ["total_rows", "errors"]
