@@ -21,6 +21,7 @@ NAMES = {
     "aio": "sync",
     "layers": "sync",
     "aclose": "close",
+    "aiter": "iter",
     "anext": "next",
     "asend": "send",
     "enter_async_context": "enter_context",
@@ -34,7 +35,7 @@ REWRITES = {
     r"(?m)^ +@(?:markcoroutinefunction|starts_at_once\(.*\))\n": "",
     r"from kvbus\.client\.sync\.futures import .*": "from kvbus.client.api.operation import Operation",
     # The last paragraph of a docstring may be a note for asyncio. Without it, the docstring may fit into one line.
-    r'\n\n +With asyncio, [^"]*?(?=\n *""")': "",
+    r'(?s)\n\n +With asyncio, (?:(?!"{3}).)*?(?=\n *""")': "",
     r'("""[^"\n]+)\n *"""': r'\1"""',
 }
 

@@ -97,6 +97,16 @@ def test_a_method_in_one_file_reaches_both_collections(source):
     assert run.stdout == "7 7\n", run.stderr
 
 
+def test_a_twin_keeps_nothing_of_asyncio(source):
+    (source / "kvbus/client/layers/first.py").write_text(
+        'async def first(items):\n    """Return one.\n\n    With asyncio, pass "x".\n    """\n'
+        "    return await anext(aiter(items))\n"
+    )
+    assert python(source, ".ci/twins.py").stderr == ""
+    twin = (source / "kvbus/client/sync/first.py").read_text()
+    assert twin.endswith('def first(items):\n    """Return one."""\n    return next(iter(items))\n')
+
+
 def test_the_files_and_names_exist():
     prose = re.sub(r"(?s)```.*?```", "", TEXT + LAYER_TEXT)
     assert [path for path in re.findall(r"`(\S+/\S+)`", prose) if not (CHECKOUT / path).exists()] == []
