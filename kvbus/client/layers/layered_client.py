@@ -182,7 +182,7 @@ class AsyncLayeredClient(AsyncOperations):
     ) -> AsyncLock:
         """Create a :class:`kvbus.AsyncLock` that up to ``size`` holders can have at once (CP keyspaces only).
 
-        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Threads can share the semaphore: each
+        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. The semaphore can be shared, because each
         ``with`` statement takes a permit and returns it. The waiters of one client are served in order of arrival.
 
         Args:
@@ -196,7 +196,7 @@ class AsyncLayeredClient(AsyncOperations):
         Returns:
             The semaphore, which holds no permit yet.
 
-        With asyncio, use ``async with``. Tasks can share the semaphore.
+        With asyncio, use ``async with``.
         """
         self._require_locks()
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)

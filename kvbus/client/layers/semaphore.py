@@ -11,10 +11,7 @@ from kvbus.client.failures import LockLost
 
 
 class AsyncSemaphore(SemaphoreState[AsyncLock], AsyncLock):
-    """A distributed semaphore that threads can share. Its methods are those of :class:`AsyncLock`.
-
-    With asyncio, tasks can share it instead.
-    """
+    """A distributed semaphore that concurrent callers can share. Its methods are those of :class:`AsyncLock`."""
 
     async def acquire(self) -> bool:
         """Wait for a further permit."""

@@ -181,7 +181,7 @@ class LayeredClient(Operations):
     ) -> Lock:
         """Create a :class:`kvbus.Lock` that up to ``size`` holders can have at once (CP keyspaces only).
 
-        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. Threads can share the semaphore: each
+        Each permit is a lock with the key ``name/0``, ``name/1`` and so on. The semaphore can be shared, because each
         ``with`` statement takes a permit and returns it. The waiters of one client are served in order of arrival.
 
         Args:

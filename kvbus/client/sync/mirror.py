@@ -13,7 +13,9 @@ from kvbus.client.sync.watch import Changes
 
 
 class Mirror[T](MirrorState[T]):
-    """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block. :meth:`Collection.mirror` creates it.
+    """A read-only ``Mapping`` that a watch keeps current inside a ``with`` block.
+
+    :meth:`Collection.mirror` creates it.
 
     Reading it sends no request, and decodes the value again, so the caller may change the result. While a partition is
     unavailable, its keys keep their last state and ``age_ms`` grows. A key raises ``InvalidValue`` or ``Siblings`` as

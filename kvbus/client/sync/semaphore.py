@@ -12,7 +12,7 @@ from kvbus.client.sync.lock import Lock
 
 
 class Semaphore(SemaphoreState[Lock], Lock):
-    """A distributed semaphore that threads can share. Its methods are those of :class:`Lock`."""
+    """A distributed semaphore that concurrent callers can share. Its methods are those of :class:`Lock`."""
 
     def acquire(self) -> bool:
         """Wait for a further permit."""
