@@ -82,7 +82,7 @@ class DirectGetHandler:
             if (stamp := reader.stamp(engine_key, out)) is not None:
                 fields["stamp"] = stamp
             return
-        result = reader.read(keyspace, engine_key, get, tick, out)
+        result = reader.read(keyspace, engine_key, get.quorum, tick, out)
         if isinstance(result, Redirect):
             fields["leader"] = result.leader
             return

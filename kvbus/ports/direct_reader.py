@@ -1,11 +1,11 @@
 """The interface through which a built-in mode answers direct gets. Source: PROTOCOL.md, "Direct gets"."""
 
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.types import NodeIndex
+from kvbus.core.types import NodeIndex, NodeMask
 
 MAX_RECORD_BYTES = 32 << 10
 """Larger records are declined, because a client would mistake their transfer time for a late response."""
@@ -15,14 +15,13 @@ class LocalRead(NamedTuple):
     """A replica's result. It is the result of the get if all replicas of the quorum report the same ``stamp``.
 
     Attributes:
-        ttls_ms: The remaining TTL of each value, or None for a value without one. It may be empty if the get has not
-            asked for TTLs, or if no value has one.
+        ttls_ms: The remaining TTL of each value, or None for a value without one. It may be empty if none has one.
     """
 
     stamp: bytes | int
     values: list[bytes]
     token: bytes | int
-    ttls_ms: list[int | None]
+    ttls_ms: Sequence[int | None] = ()
 
 
 class Redirect(NamedTuple):
@@ -43,7 +42,7 @@ class DirectReader(Protocol):
         ...
 
     def read(
-        self, keyspace: Keyspace, engine_key: bytes, get: DirectGet, tick: Tick, out: Effects
+        self, keyspace: Keyspace, engine_key: bytes, quorum: NodeMask, tick: Tick, out: Effects
     ) -> LocalRead | Redirect | None:
-        """Read the local replica. Return None if the get needs a coordinator, or if its quorum is too small."""
+        """Read the local replica. Return None if the get needs a coordinator, or if ``quorum`` is too small."""
         ...

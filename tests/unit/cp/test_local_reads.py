@@ -8,7 +8,6 @@ import pytest
 from kvbus.consensus.messages import Output
 from kvbus.core.keyspace import AFTER_ALL
 from kvbus.core.quorum import mask_of
-from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
 from kvbus.wire.peer_frames import HEAD_BYTES, pack_head, unpack_head
 from kvbus_modes.cp import frames
@@ -119,8 +118,7 @@ def engine_key(world, node):
 
 def direct_get(world, node, quorum, **keyspace):
     reader, tick = world.nodes[node].modes["cp"].direct_reader, Tick(world.time.now, 0)
-    get = DirectGet(None, "default", b"", 0, node, mask_of(quorum), with_ttl=False, any_type=False)
-    return reader.read(replace(world.keyspace, **keyspace), engine_key(world, node), get, tick, Effects())
+    return reader.read(replace(world.keyspace, **keyspace), engine_key(world, node), mask_of(quorum), tick, Effects())
 
 
 def test_half_of_the_voters_confirm_no_direct_get():
