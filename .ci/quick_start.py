@@ -1,6 +1,7 @@
 """Run the commands and programs of the README and the tutorials in their printed order, and compare their output.
 
-Without arguments, each reading runs in a copy of the checkout, and has only the packages that it installs itself.
+Without arguments, each reading runs in a copy of the checkout, and has only the packages that it installs itself. The
+guide "Building an application" then runs in an empty directory, with the installed packages.
 ``--installed [PACKAGE...]`` checks the installed kvbus instead: it imports every module, except those that need one of
 the named packages, and runs the README's quick start. Only the directories and the ports differ from the pages.
 """
@@ -29,6 +30,7 @@ from kvbus.local.ports import free_base_port
 CHECKOUT = Path(__file__).resolve().parent.parent
 READINGS = (("README.md",), ("docs/getting-started/tutorial.md", "docs/getting-started/shop.md"))
 """The pages that a reader follows in one shell. Both tutorials install the same packages."""
+APPLICATION_GUIDE = "docs/guides/building-an-application.md"
 OWN_CI_STEP = ("make test",)
 """The commands that .ci/run runs by themselves."""
 INSTALLATION = ("python3 -m venv", "pip ", "make ")
@@ -103,7 +105,9 @@ def steps(page: str, folder: Path) -> Iterator[tuple[str, str]]:
         if language == "console":
             yield from re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", code, re.MULTILINE)
         elif language.startswith("python "):
-            check_excerpt(code, language.removeprefix("python "))
+            check_excerpt(code, path := language.removeprefix("python "))
+            if f"Save this as *{Path(path).name}*:" in page:
+                (folder / Path(path).name).write_text(code, encoding="utf-8")
         elif language != "python":
             sys.exit(f"This check cannot run a block in the language {language!r}; use console or python.")
         elif named := re.search(r"^\$ .* (\w+\.py)$", following, re.MULTILINE):
@@ -129,7 +133,7 @@ def check_step(terminal: Terminal, command: str, expected: str) -> None:
     while "# repeat" in command and not matches(expected, output) and monotonic() < give_up_at:
         status, output = terminal.run(command)
     # The README's test is meant to find a stale read.
-    should_fail = expected.startswith("kvbus: ") or command.startswith("pytest ") or "# fails" in command
+    should_fail = expected.startswith("kvbus: ") or command.endswith(" test_cart.py") or "# fails" in command
     if bool(status) != should_fail or not matches(expected, output):
         sys.exit(f"The command exited with status {status}. The page shows:\n{expected}\nIt printed:\n{output}")
     if wait := re.search(r"links go down within (\d+) s", expected):
@@ -143,11 +147,12 @@ def run_page(page: str, *, is_installed: bool) -> None:
         folder, port = Path(temporary, "checkout"), free_base_port(4)
         if is_installed:
             folder.mkdir()
+            path = [str(Path(sys.executable).parent), *path]
         else:
             shutil.copytree(CHECKOUT, folder, ignore=_NOT_IN_CHECKOUT)
             path = [each for each in path if not Path(each).with_name("pyvenv.cfg").exists()]
         page = re.sub(r"(?<=127\.0\.0\.1:)74(\d\d)", lambda found: str(port + int(found[1])), page)
-        # The shop's servers take the ports of a fourth node.
+        # The tutorials' servers take the ports of a fourth node.
         page = re.sub(r"\b800([12])\b", lambda found: str(port + 30 + int(found[1])), page)
         page = page.replace("cluster up", f"cluster up --base-port {port}").replace("/tmp/kv", f"{temporary}/kv")
         terminal = Terminal(folder, path)
@@ -157,7 +162,7 @@ def run_page(page: str, *, is_installed: bool) -> None:
                     check_step(terminal, command, expected)
         finally:
             terminal.stop_jobs()
-            for name in ("kv", "kv-shop"):
+            for name in ("kv", "kv-shop", "kv-helpdesk"):
                 if Path(temporary, name).exists():
                     terminal.run(f"kvbus cluster down --dir {temporary}/{name}")
 
@@ -174,3 +179,5 @@ if __name__ == "__main__":
         for names in READINGS:
             run_page("".join((CHECKOUT / name).read_text(encoding="utf-8") for name in names), is_installed=False)
             print(f"Every command of {' and '.join(names)} runs as it is printed.")
+        run_page((CHECKOUT / APPLICATION_GUIDE).read_text(encoding="utf-8"), is_installed=True)
+        print(f"Every command of {APPLICATION_GUIDE} runs as it is printed.")
