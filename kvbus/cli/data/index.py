@@ -19,6 +19,7 @@ from kvbus.cli.status.indexes import draw_indexes, index_reports
 from kvbus.cli.status.survey import FAILED_MEMBER_MS, survey_cluster
 from kvbus.client import ScanEntry
 from kvbus.client.api.index_pages import IndexPage
+from kvbus.client.api.timer import Timer
 from kvbus.client.sync.stored_index import StoredIndex
 from kvbus.core.indexes.definition import Definition, Field, definition_of
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
@@ -83,7 +84,7 @@ def add(
     """
     with report_errors(output), connected(cluster, ks) as connection:
         parsed = definition_of(argument_text(definition))
-        StoredIndex(connection.client, monotonic, sleep, ks, parsed).create()
+        StoredIndex(connection.client, Timer(monotonic, sleep), ks, parsed).create()
     print_result(output, {"keyspace": ks, "id": parsed.id}, f"index {parsed.id} of keyspace {ks} is complete")
 
 
@@ -135,7 +136,7 @@ def query(
             "deadline_ms": deadline_ms,
             "stale": stale,
         }
-        pages = [*_pages(StoredIndex(connection.client, monotonic, sleep, ks, definition), arguments, limit)]
+        pages = [*_pages(StoredIndex(connection.client, Timer(monotonic, sleep), ks, definition), arguments, limit)]
     if count:
         total = sum(page.counted for page in pages)
         print_result(output, {"count": total}, str(total))

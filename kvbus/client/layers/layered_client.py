@@ -9,6 +9,7 @@ from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.options import TRANSACT_OPTIONS, resolve_params
 from kvbus.client.api.procedures import Caller, sleep
 from kvbus.client.api.requests import Text
+from kvbus.client.api.timer import Timer
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
 from kvbus.client.jobs.cluster_time import RecentHello
@@ -21,7 +22,6 @@ from kvbus.client.layers.queue import AsyncQueue
 from kvbus.client.layers.semaphore import AsyncSemaphore
 from kvbus.client.layers.stored_index import AsyncStoredIndex
 from kvbus.client.values.json_codec import JsonCodec
-from kvbus.core.indexes.definition import Definition
 
 
 class AsyncLayeredClient(AsyncOperations):
@@ -90,9 +90,18 @@ class AsyncLayeredClient(AsyncOperations):
             ConfigError: The type needs pydantic, which is not installed.
         """
         view = View(
-            self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
+            self._defaults,
+            self._new_timer(),
+            self._collection_registry,
+            prefix,
+            value_type,
+            keyspace,
+            hash_tag,
+            merge,
+            exact,
+            owns_prefix,
         )
-        return AsyncCollection(self, view, self._open_index)
+        return AsyncCollection(self, view)
 
     @overload
     def queue[T](
@@ -146,7 +155,7 @@ class AsyncLayeredClient(AsyncOperations):
         settings, codec = queue_settings(prefix, params, lease_ms, max_attempts), JsonCodec[Any](value_type, exact)
         self._collection_registry.add(params.keyspace, prefix, hash_tag=True, owns_prefix=False, is_queue=True)
         runner = AsyncRunner(self._caller, self._perform, self._perform_later)
-        index = self._open_index(params.keyspace, due_index(prefix))
+        index = AsyncStoredIndex(self, self._new_timer(), params.keyspace, due_index(prefix))
         return AsyncQueue(self, runner, index, Producer(self._caller, settings, codec, self._recent_hello), codec)
 
     def lock(
@@ -202,7 +211,5 @@ class AsyncLayeredClient(AsyncOperations):
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return AsyncSemaphore(self._caller, with_permits(settings, size), self._perform)
 
-    def _open_index(self, keyspace: str, definition: Definition) -> AsyncStoredIndex:
-        return AsyncStoredIndex(
-            self, self._caller.clock, lambda seconds: self._perform(sleep(seconds)), keyspace, definition
-        )
+    def _new_timer(self) -> Timer:
+        return Timer(self._caller.clock, lambda seconds: self._perform(sleep(seconds)))

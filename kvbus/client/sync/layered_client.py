@@ -8,6 +8,7 @@ from kvbus.client.api.lease import lock_settings, with_permits
 from kvbus.client.api.options import TRANSACT_OPTIONS, resolve_params
 from kvbus.client.api.procedures import Caller, sleep
 from kvbus.client.api.requests import Text
+from kvbus.client.api.timer import Timer
 from kvbus.client.collection.registry import Registry
 from kvbus.client.collection.view import View
 from kvbus.client.jobs.cluster_time import RecentHello
@@ -22,7 +23,6 @@ from kvbus.client.sync.queue import Queue
 from kvbus.client.sync.semaphore import Semaphore
 from kvbus.client.sync.stored_index import StoredIndex
 from kvbus.client.values.json_codec import JsonCodec
-from kvbus.core.indexes.definition import Definition
 
 
 class LayeredClient(Operations):
@@ -91,9 +91,18 @@ class LayeredClient(Operations):
             ConfigError: The type needs pydantic, which is not installed.
         """
         view = View(
-            self._defaults, self._collection_registry, prefix, value_type, keyspace, hash_tag, merge, exact, owns_prefix
+            self._defaults,
+            self._new_timer(),
+            self._collection_registry,
+            prefix,
+            value_type,
+            keyspace,
+            hash_tag,
+            merge,
+            exact,
+            owns_prefix,
         )
-        return Collection(self, view, self._open_index)
+        return Collection(self, view)
 
     @overload
     def queue[T](
@@ -147,7 +156,7 @@ class LayeredClient(Operations):
         settings, codec = queue_settings(prefix, params, lease_ms, max_attempts), JsonCodec[Any](value_type, exact)
         self._collection_registry.add(params.keyspace, prefix, hash_tag=True, owns_prefix=False, is_queue=True)
         runner = Runner(self._caller, self._perform, self._perform_later)
-        index = self._open_index(params.keyspace, due_index(prefix))
+        index = StoredIndex(self, self._new_timer(), params.keyspace, due_index(prefix))
         return Queue(self, runner, index, Producer(self._caller, settings, codec, self._recent_hello), codec)
 
     def lock(
@@ -199,7 +208,5 @@ class LayeredClient(Operations):
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return Semaphore(self._caller, with_permits(settings, size), self._perform)
 
-    def _open_index(self, keyspace: str, definition: Definition) -> StoredIndex:
-        return StoredIndex(
-            self, self._caller.clock, lambda seconds: self._perform(sleep(seconds)), keyspace, definition
-        )
+    def _new_timer(self) -> Timer:
+        return Timer(self._caller.clock, lambda seconds: self._perform(sleep(seconds)))

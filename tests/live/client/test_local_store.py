@@ -100,6 +100,9 @@ def test_node_runs_until_the_last_user_closes_the_store(folder):
         assert asyncio.run(increment()) == 2
         with Client.from_url(first.url, key=first.key) as client, client.lock("job", ttl_ms=10_000):
             client.txn(put={"{a}1": "x", "{a}2": "y"})
+            client.collection("user/").put("anna", {"age": 30})
+            (by_age := client.collection("user/").index("number:age")).create()
+            assert by_age.count(start=18) == 1
         with Client.from_url(first.url, key="") as stranger, pytest.raises(Unauthorized):
             stranger.get("count")
         node = node_of(folder)

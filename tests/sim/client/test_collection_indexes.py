@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import BaseModel
 
-from kvbus import BadRequest, IndexNotReady, InvalidValue, Unreachable, Unsupported
+from kvbus import BadRequest, IndexNotReady, InvalidValue, Unauthorized, Unreachable, Unsupported
 from tests.sim.support.indexes import cp_cluster
 
 KEYSPACES = {
@@ -147,6 +147,19 @@ def test_missing_index_fails_at_once_with_the_command_that_adds_it(kvbus_cluster
     assert kvbus_cluster.now() - started_at < 0.5
     command = shlex.split(caught.value.message.partition("or run: ")[2])
     assert command == ["kvbus", "index", "add", "--ks", "default", index.definition]
+
+
+def test_create_needs_an_administrator_only_for_a_missing_index(kvbus_cluster, tickets, monkeypatch):
+    def refuse(*_):
+        raise Unauthorized("the role is read")
+
+    created(tickets, "status")
+    with kvbus_cluster.client() as client:
+        monkeypatch.setattr(client, "admin", refuse)
+        collection = client.collection("ticket/", Ticket, hash_tag=True)
+        assert created(collection, "status").count() == len(TICKETS)
+        with pytest.raises(Unauthorized, match="an administrator can add the index with: kvbus index add --ks default"):
+            created(collection, "updated")
 
 
 def test_dropped_index_is_missing_until_it_is_created_again():
