@@ -173,11 +173,15 @@ class AsyncDriver(DefaultOptions):
 
     def _perform_later(self, seconds: float, procedure: Procedure[None]) -> Callable[[], object]:
         """Start a procedure in the background after a delay, and return the function that prevents or stops it."""
+
+        async def perform() -> None:
+            # The client may have been closed meanwhile.
+            with suppress(RuntimeError):
+                await self._perform(procedure)
+
         loop, tasks = asyncio.get_running_loop(), list[asyncio.Task[None]]()
         # The procedure is no part of the caller's request, so it must not inherit its context, such as its trace.
-        timer = loop.call_later(
-            seconds, lambda: tasks.append(loop.create_task(self._perform(procedure))), context=Context()
-        )
+        timer = loop.call_later(seconds, lambda: tasks.append(loop.create_task(perform())), context=Context())
         return lambda: [each.cancel() for each in (timer, *tasks)]
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:

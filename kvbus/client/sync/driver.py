@@ -247,7 +247,13 @@ class Driver(DefaultOptions, ABC):
         """Start a procedure in the background after a delay, and return the function that prevents its start."""
         if self._simulation is not None:
             return self._simulation.perform_later(seconds, procedure)
-        timer = Timer(seconds, self._perform, [procedure])
+
+        def perform() -> None:
+            # The client may have been closed meanwhile.
+            with suppress(RuntimeError):
+                self._perform(procedure)
+
+        timer = Timer(seconds, perform)
         timer.name, timer.daemon = "kvbus-lease", True
         timer.start()
         return timer.cancel

@@ -18,6 +18,7 @@ from kvbus import (
     UnknownKeyspace,
     Unsupported,
 )
+from kvbus.client.jobs import head
 from kvbus.client.jobs.records import HEADER_BYTES
 
 KEYSPACES = {
@@ -355,6 +356,44 @@ def test_queue_ignores_the_keys_of_others(client, queue):
     client.put_many({"job/{a}#": '{"due_ms": 1}', "job/{b}#": "{}"})
     assert (queue.claim(), list(queue.failed())) == (None, [])
     assert client.get("job/{a}#").value == b'{"due_ms": 1}'
+    client.put_many({f"job/{{a}}{number}": '{"due_ms": 1}' for number in range(40)})
+    queue.put(2)
+    assert queue.claim().value == 2
+
+
+def test_lone_worker_takes_the_jobs_in_order(queue):
+    for number in range(40):
+        queue.put(number)
+    assert [job.value for job in iter(queue.claim, None)] == [*range(40)]
+
+
+@pytest.mark.asyncio
+async def test_workers_on_a_backlog_seldom_conflict(kvbus_cluster, monkeypatch):
+    async def work():
+        async with kvbus_cluster.async_client() as own:
+            queue = numbers(own)
+            while job := await queue.claim():
+                await job.ack()
+
+    claims, take = [], head.take
+    monkeypatch.setattr(head, "take", lambda *arguments: claims.append(1) or take(*arguments))
+    async with kvbus_cluster.async_client() as client:
+        await numbers(client).stats()
+        await client.transact(lambda t: [numbers(client).within(t).put(number) for number in range(300)])
+        await asyncio.gather(*(work() for _ in range(8)))
+    assert 300 <= len(claims) < 1.5 * 300
+
+
+@pytest.mark.asyncio
+async def test_renewals_end_quietly_when_the_client_is_closed(kvbus_cluster, caplog):
+    client = kvbus_cluster.async_client()
+    await (queue := numbers(client)).put(1)
+    job = await (await queue.claim()).__aenter__()
+    await client.close()
+    await asyncio.sleep(LEASE_SECONDS)
+    with pytest.raises(RuntimeError, match="closed"):
+        await job.__aexit__(None, None, None)
+    assert caplog.records == []
 
 
 def test_queue_and_collection_cannot_share_keys(client, queue):
