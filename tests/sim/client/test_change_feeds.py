@@ -244,6 +244,19 @@ def test_batch_is_empty_only_after_the_backlog_of_every_node(kvbus_cluster):
         assert [[change.key for change in batch.changes] for batch in islice(batches, 2)] == [[b"user/{a}"], []]
 
 
+def test_feed_of_a_quiet_prefix_catches_up_while_other_keys_fill_every_page(single, monkeypatch):
+    monkeypatch.setattr(feed, "_STEP_BYTES", 64 << 10)
+    client = single.client()
+    with client.changes("quiet/") as batches:
+        next(batches)
+        for _ in range(28):
+            client.put_many({"{busy}1": bytes(10_000), "{busy}2": bytes(10_000)})
+            single.sleep(0.25)
+        ended_at = single.now()
+        assert [batch.changes for batch in islice(batches, 2)] == [[], []]
+        assert single.now() - ended_at < 0.1
+
+
 def test_results_of_transactions_are_omitted_unless_the_prefix_asks_for_them(single):
     everything, internal = Consumer(single), Consumer(single, "\0")
     single.client().transact(lambda t: t.put("{a}", "1") or 1, id="request", result_type=int)
