@@ -275,6 +275,16 @@ def test_position_outlasts_the_removal_of_its_record_and_a_restart():
     assert (keys, leader.read(position), leader.read(following)) == ([b"next"], (keys, following), ([], following))
 
 
+def test_position_outlasts_a_restart_after_a_leader_of_0_11_0_has_removed_its_record(monkeypatch):
+    leader, encode = with_writes(1), Marker.encode
+    monkeypatch.setattr(Marker, "encode", lambda marker: encode(marker)[:24])
+    assert leader.maintain(KEEP_MS) == 1
+    leader.apply()
+    _, position = leader.read()
+    leader.histories.forget()
+    assert leader.read(position) == ([], position)
+
+
 def test_position_gains_its_anchor_when_all_members_know_anchors_and_then_keeps_it():
     leader, position, anchored = with_writes(1), None, []
     for is_supported in (False, False, True, False):
