@@ -12,6 +12,7 @@ from kvbus.backup.change_reader import GroupChanges, read_changes
 from kvbus.backup.manifest import Cut, Manifest
 from kvbus.backup.steps import Procedure, blocking
 from kvbus.core.backup.changes import Positions, covers
+from kvbus.errors import NoQuorum
 
 _OBJECT_BYTES = 4 << 20
 _IDLE_MS = 60_000
@@ -31,6 +32,11 @@ def empty_run(keyspace: str, positions: Positions, time_ms: int) -> ChangeObject
         marks_ms=dict.fromkeys(positions, 0),
         pages=(),
     )
+
+
+def no_leader(keyspace: str) -> NoQuorum:
+    """Return the error for a read of a keyspace's changes that has reached none of its Raft groups."""
+    return NoQuorum(f"no leader has returned the changes of {keyspace} in time; check the network, and run kvbus check")
 
 
 class Archiver:
@@ -58,12 +64,15 @@ class Archiver:
 
         Raises:
             HistoryLost: The history no longer continues at the archive's end.
+            NoQuorum: No leader answers.
         """
         self._now_ms, finished, has_backlog = now_ms, set[int](), True
         yield from self._write_if_full()
         for _ in range(_READS_PER_ROUND):
             archived_ms = self.to_ms if self.has_base else 0
             changes = yield from read_changes(self._last.keyspace, self.origin, self._positions, nodes, archived_ms)
+            if not changes:
+                raise no_leader(self._last.keyspace)
             yield from self._add(changes)
             finished.update(group for group, each in changes.items() if not each.has_more)
             if not (has_backlog := not finished.issuperset(changes)):
@@ -77,8 +86,11 @@ class Archiver:
         if self._pages or self._reached_ms > self.to_ms:
             yield from self._write()
 
-    def check_base(self, manifests: Sequence[Manifest]) -> Procedure[None]:
-        """Find out whether a restore from one of these backups can reach the end of the archive."""
+    def check_base(self, manifests: Sequence[Manifest], now_ms: int) -> Procedure[None]:
+        """Find out whether a restore from one of these backups can reach the end of the archive.
+
+        A backup that is dated after ``now_ms``, the cluster's time, does not count.
+        """
         spans = yield from blocking(self._archive.spans)
         last = self._last
         # An object of this run may have been deleted, and only a later backup can pass that gap.
@@ -90,7 +102,7 @@ class Archiver:
             and not backup.is_degraded
             and backup.cut.history == history
             and covers(backup.cut.positions, last.run_start)
-            and from_ms <= each.ended_at_ms <= self._now_ms + STEP_BACK_MS
+            and from_ms <= each.ended_at_ms <= max(now_ms, self._now_ms) + STEP_BACK_MS
             for each in manifests
         )
 

@@ -1,14 +1,20 @@
 """Backups and followers archive the changes of a history."""
 
+from random import Random
+
 import pytest
 
 from kvbus.backup import archiver
 from kvbus.backup.periods import prune_archives
+from kvbus.backup.steps import Sleep
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.history import RECOVERY
 from kvbus.core.topology.features import FEATURES
+from kvbus.errors import NoQuorum, Overloaded
+from kvbus.node.backup.handler import BackupHandler
 from kvbus.sim.disk import MemoryDisk
+from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from tests.sim.support.backups import perform
 from tests.sim.support.followed_cluster import FollowedCluster
 from tests.sim.support.node_requests import ask, order
@@ -129,6 +135,29 @@ def test_follower_outlasts_a_failing_store(single):
     single.run(2)
     assert single.keys() == KEYS
     assert single.warnings == ["changes cannot be archived: the store is down; retrying", "changes are archived again"]
+
+
+@pytest.mark.parametrize("is_following", [False, True])
+def test_archiving_fails_if_no_leader_returns_changes(single, monkeypatch, is_following):
+    def refuse(*arguments):
+        raise Overloaded("the node is busy")
+
+    single.follow() if is_following else single.back_up()
+    monkeypatch.setattr(BackupHandler, "_export_changes", refuse)
+    with pytest.raises(NoQuorum, match="no leader has returned the changes of app"):
+        single.back_up()
+    single.run(3)
+    assert len(single.warnings) == is_following
+
+
+def test_follower_with_a_long_interval_takes_only_one_backup(single):
+    def slow_backup():
+        yield Sleep(12)
+        yield from single.full_backup()
+
+    SimulatedDriver(single.world, Random(1)).run(single.follower().follow(60, slow_backup), pytest.fail)
+    single.run(40)
+    assert len(single.manifests) == 1
 
 
 def test_follower_resumes_before_a_damaged_last_object(single, tmp_path):
