@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from kvbus.backup.repository import Repository
 from tests.live.backups import fill, partitions
 from tests.live.cluster_commands import as_json, kvbus, run_on
 from tests.live.command_server import environment
@@ -75,6 +76,7 @@ def test_follower_takes_a_backup_archives_and_reports_its_time(single, tmp_path)
             follower.kill()
     (period,) = listing(tmp_path)["periods"]
     assert period["to_ms"] > written_at * 1000
+    assert [each.is_automatic for each in Repository(str(tmp_path)).catalog()[0].manifests] == [True]
 
 
 @pytest.mark.parametrize(

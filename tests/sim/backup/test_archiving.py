@@ -1,12 +1,15 @@
 """Backups and followers archive the changes of a history."""
 
 from random import Random
+from unittest.mock import ANY
 
 import pytest
 
 from kvbus.backup import archiver
 from kvbus.backup.periods import prune_archives
+from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Sleep
+from kvbus.cli.backup.create import apply_keep
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.history import RECOVERY
@@ -337,6 +340,28 @@ def test_retention_keeps_the_changes_since_the_oldest_backup_and_the_last_object
     assert len([*single.archive().names()]) < count
     assert (single.keys(0), single.problems()) == (KEYS[4:], [])
     assert [from_ms for from_ms, _ in single.periods()] == [single.manifests[0].ended_at_ms]
+
+
+def test_last_backup_of_a_dropped_keyspace_keeps_only_the_changes_of_that_keyspace(single, tmp_path):
+    assert ask(single.world, "n1", "admin.keyspace", name="gone", mode="cp", history_ms=60_000)["ok"]
+    repository, starts_ms = Repository(str(tmp_path)), []
+    for key in KEYS[:5]:
+        single.put(key)
+        single.back_up()
+        new, earlier = single.manifests[-1], repository.names()
+        repository.write_manifest(new)
+        apply_keep(repository, 2, new, earlier, [*new.keyspaces])
+        single.manifests[:] = repository.catalog()[0].manifests
+        starts_ms.append(single.periods()[0][0])
+        assert single.problems() == []
+        if key == "a":
+            single.run(1)
+            assert ask(single.world, "n1", "admin.drop_keyspace", name="gone")["ok"]
+        single.run(1)
+    spared, oldest, _ = single.manifests
+    assert starts_ms[:2] == [spared.ended_at_ms] * 2
+    assert single.periods() == [(oldest.ended_at_ms, ANY), (spared.ended_at_ms, ANY)]
+    assert min(name.to_ms for name in single.archive().names()) >= oldest.taken_at_ms
 
 
 def test_retention_deletes_a_history_without_backups_unless_its_first_may_be_running(single):

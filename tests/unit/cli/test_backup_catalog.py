@@ -80,6 +80,14 @@ def test_backups_of_a_dropped_keyspace_do_not_displace_other_backups():
     assert retention(backup(5), own, first, last, keep=2).deleted == [first.name]
 
 
+@pytest.mark.parametrize("dropped", [{}, {"bank": 1}])
+def test_automatic_backups_do_not_displace_scheduled_ones(dropped):
+    nightly = [backup(at, default=1, **dropped) for at in range(3)]
+    automatic = [Manifest.decode(replace(backup(at), is_automatic=True).encode()) for at in range(3, 7)]
+    deleted = retention(backup(9), *nightly, *automatic, keep=3).deleted
+    assert deleted == [each.name for each in (nightly[0], *automatic[:2])]
+
+
 @pytest.mark.parametrize(("nodes", "unselected"), [("abc", ["bank"]), ("", [])])
 def test_keep_spares_all_backups_of_a_keyspace_that_may_not_have_been_dropped(nodes, unselected):
     older = [backup(at, nodes, default=1, bank=1) for at in range(3)]
