@@ -37,12 +37,16 @@ _MAX_LINKS = 40
 
 def record_pages(
     scans: Mapping[str, Iterator[ScanEntry]],
+    selects: Callable[[bytes], bool],
     thread: Executor,
     names_keyspaces: bool,
     is_plain: bool,
     reached: Callable[[str, bytes], None],
 ) -> Iterator[list[Record]]:
-    """Yield non-empty pages of records. ``thread`` fetches the next page while the caller writes the current one."""
+    """Yield non-empty pages of the selected records. ``thread`` fetches the next page meanwhile.
+
+    The keys are selected only after a page has been read, because all TTLs of a page share one time.
+    """
 
     def fetch(entries: Iterator[ScanEntry]) -> tuple[int, list[ScanEntry]]:
         # The time is taken before the request, so that a slow reply does not postpone an expiry.
@@ -55,14 +59,15 @@ def record_pages(
         while page:
             following = thread.submit(fetch, entries)
             records: list[Record] = []
-            for entry in page:
+            for entry in (each for each in page if selects(each.key)):
                 collection = entry.collection if isinstance(entry, HoldsCollection) else None
                 ttls_ms = [entry.ttl_ms] if collection else entry.ttls_ms
                 is_timed = not is_plain and ttls_ms.count(None) < len(ttls_ms)
                 versions = tuple(map(Version, [collection] if collection else entry.values, ttls_ms))
                 dumped_at_ms = fetched_at_ms if is_timed else None
                 records.append(Record(entry.key, versions, record_keyspace, dumped_at_ms, None, dumped_from))
-            yield records
+            if records:
+                yield records
             reached(keyspace, page[-1].key)
             fetched_at_ms, page = following.result()
 

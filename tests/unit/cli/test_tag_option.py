@@ -1,6 +1,7 @@
 """The option ``--tag``, which selects one tenant's keys in all collections."""
 
 import json
+from itertools import count
 from uuid import UUID
 
 import pytest
@@ -11,6 +12,7 @@ from kvbus.cli.backup.restore import _no_match_message
 from kvbus.cli.key_parts import stored_tag
 from kvbus.core.backup.marker import Marker
 from kvbus.core.backup.selection import KeySelection
+from kvbus.transfer import export
 from tests.sim.support.switches import cluster
 from tests.unit.cli.simulated_commands import connect_commands, kvbus
 
@@ -38,6 +40,16 @@ def test_dump_and_delete_select_one_tenant_in_all_collections(client):
         remaining.remove(tenant)
         assert {key[0] for key, _ in orders.items()} == set(remaining)
     assert "no key in default has the hash tag {acme}" in kvbus("dump", "--tag", "acme", code=3)
+
+
+def test_dump_dates_a_ttl_by_its_page_and_not_by_the_start_of_the_scan(monkeypatch):
+    world = cluster("cp", 1, values={}, placement="one")
+    connect_commands(world, monkeypatch)
+    world.client().put_many({f"{{other}}{number}": "1" for number in range(5)})
+    world.client().put("{tenant}", "1", ttl_ms=60_000)
+    monkeypatch.setattr(export, "_PAGE_KEYS", 2)
+    monkeypatch.setattr(export, "time_ns", count(step=10**9).__next__)
+    assert json.loads(kvbus("dump", "--tag", "tenant").splitlines()[0])["dumped_at_ms"] == 2000
 
 
 def test_delete_combines_a_tag_with_a_prefix_but_not_with_a_key(client):
