@@ -1,5 +1,6 @@
 """Checks that a cluster can store the rows of a restore: their sizes, their siblings and their disk space."""
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -23,17 +24,25 @@ _AP_OVERHEAD_BYTES, _OVERHEAD_BYTES = 24, 8
 
 
 class Capacity:
-    """Adds up the needs of a restore. ``node_bytes`` is the nodes' value limit.
-
-    Attributes:
-        size_bytes: The disk space for the rows with and without compression, except in keyspaces where they may
-            replace existing keys. A history needs that space once more.
-    """
+    """Adds up the needs of a restore. ``node_bytes`` is the nodes' value limit."""
 
     def __init__(self, survey: Survey, node_bytes: int, *, overwrite: bool, if_absent: bool) -> None:
         self._survey, self._node_bytes, self._overwrite, self._if_absent = survey, node_bytes, overwrite, if_absent
         self._needed_bytes: dict[str, int] = {}
-        self.size_bytes = {True: 0, False: 0}
+        self._disk_bytes = {True: Counter[str](), False: Counter[str]()}
+
+    @property
+    def size_bytes(self) -> dict[bool, int]:
+        """The disk space for the rows with and without compression.
+
+        Rows that may replace existing keys do not count. A history needs the space of its rows once more.
+        """
+        return {compresses: sizes.total() for compresses, sizes in self._disk_bytes.items()}
+
+    def discard(self, keyspace: str) -> None:
+        """Forget the disk space of a keyspace, so that its rows can be added again."""
+        for sizes in self._disk_bytes.values():
+            del sizes[keyspace]
 
     def add(self, target: Target, page: Page, now_ms: int) -> None:
         """Count the rows of a page that have not expired.
@@ -47,8 +56,8 @@ class Capacity:
         copies = int(not may_replace) + bool(existing.get("history_ms") and not self._if_absent)
         if rows and copies:
             mode = existing.get("mode", target.backup.mode)
-            for compresses in self.size_bytes:
-                self.size_bytes[compresses] += copies * _table_bytes(rows, mode, compresses=compresses)
+            for compresses, disk_bytes in self._disk_bytes.items():
+                disk_bytes[target.name] += copies * _table_bytes(rows, mode, compresses=compresses)
         limits = Limits(value_bytes=self._node_bytes).in_keyspace(_value_bytes(target, self._survey))
         sizes = [_oversize_bytes(target, value, limits) for _, value in rows]
         self._needed_bytes[target.name] = max([self._needed_bytes.get(target.name, 0), *sizes])

@@ -5,6 +5,7 @@ from base64 import urlsafe_b64decode
 
 import pytest
 
+from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.errors import Unauthorized
@@ -38,6 +39,7 @@ def test_tenant_is_restored_in_place_and_the_others_keep_their_writes(site, is_a
     assert site.contents() == GOOD | {"order/{ben}": "bad"}
     assert f"app: the state before {site.good_at} (" in result.stderr
     assert "2 keys will be set back" in result.stderr
+    assert "1 key that the recovered state lacks will be deleted" in result.stderr
     assert utc_text(result.keyspaces["app"]["time_ms"]) == site.good_at
     assert site.world.keyspace("app").rev_base == 0
 
@@ -106,6 +108,28 @@ def test_own_cluster_needs_a_time(site):
     site.archive()
     assert "--until TIME" in site.refusal("--ks", "app", "--overwrite")
     assert site.state_at("end") == site.contents()
+
+
+def test_candidates_do_not_offer_the_present_state_of_the_target(site):
+    site.client.delete_many(site.contents())
+    site.back_up()
+    output = site.refusal()
+    assert "while it was empty" in output
+    assert "--until end" not in output
+
+
+def test_exact_restore_needs_disk_space_only_for_the_keys_that_differ(site, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(Capacity, "check_disks", lambda self: sizes.append(self.size_bytes[False]))
+    values = {f"{{anna}}{number}": "x" * 1000 for number in range(20)}
+    site.client.put_many(values)
+    undo = ("--until", site.moment(), "--ks", "app", "--exact", "--yes")
+    site.client.put("{anna}0", "bad")
+    site.restore(*undo)
+    site.client.delete_many(values)
+    site.restore(*undo)
+    site.restore(*undo, "--into", "copy")
+    assert [each // 1000 for each in sizes] == [1, 20, 20]
 
 
 def test_future_and_early_times_are_refused(site):
