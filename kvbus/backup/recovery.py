@@ -87,7 +87,7 @@ class Recovery:
             if isinstance(changes, CorruptBackup):
                 damaged[name] = changes
             else:
-                fold.add_object(changes, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS)
+                fold.add_object(changes, name.order, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS)
         live_problem = ""
         if until_ms != END and fold.reached_ms < until_ms and self._has_history_of(target):
             live_problem = yield from self._read_live(fold, target.source, until_ms)
@@ -95,8 +95,9 @@ class Recovery:
             fold.compare_time(next_backup[0].positions, next_backup[1])
         if fold.is_ambiguous:
             raise AmbiguousTime(
-                f"the cluster's time went back after {target.source} had reached {utc_text(int(until_ms))}, so the "
-                "state at that time is unknown; nothing was restored; choose another time, or a backup with --at"
+                f"the cluster's time went back after {target.source} had reached {utc_text(int(until_ms))}, or a clock "
+                "was ahead, so the state at that time is unknown; nothing was restored; choose another time, "
+                "--until end, or a backup with --at"
             )
         damage = next((str(error) for name, error in damaged.items() if name.to_ms >= fold.reached_ms), "")
         is_whole = fold.reached_ms >= end_ms and not (fold.has_gap or damage)
@@ -145,7 +146,7 @@ class Recovery:
                 return ", and the cluster's history does not continue there"
             for group, changes in replies.items():
                 pages = [ChangePage.decode(changes.page)] if changes.page else []
-                fold.add(group, pages, changes.position, changes.mark_ms)
+                fold.add(group, pages, changes.position, changes.mark_ms, changes.time_ms)
                 if not changes.has_more:
                     behind.pop(group, None)
             if fold.reached_ms >= until_ms and not behind:

@@ -197,6 +197,28 @@ def test_time_that_has_occurred_twice_is_refused(site):
     assert "time went back" in site.refusal("--until", moment, "--ks", "app", "--into", "copy")
 
 
+def test_write_with_a_time_in_the_future_is_not_omitted_silently(tmp_path, monkeypatch):
+    site = Site(world := new_cluster(3), tmp_path, monkeypatch)
+    site.client.put("{anna}", "1")
+    site.back_up()
+    before = site.moment()
+    site.archive()
+    for name in world.names:
+        world.kill(name)
+    world.processes["n3"].clock.jump_ms(3_600_000)
+    world.start("n2"), world.start("n3")
+    world.timeline.run(8)
+    site.client.put("{anna}", "2")
+    world.start("n1")
+    world.processes["n3"].clock.jump_ms(-3_600_000)
+    world.timeline.run(15)
+    arguments = ("--until", site.moment(), "--ks", "app", "--into", "copy")
+    assert "is unknown" in site.refusal(*arguments), "the cluster's own history shows it"
+    site.archive()
+    assert "is unknown" in site.refusal(*arguments), "the archive shows it"
+    assert (site.state_at(before), site.state_at("end")) == ({"{anna}": "1"}, {"{anna}": "2"})
+
+
 def test_interrupted_restore_continues_with_its_own_time(site, monkeypatch):
     async def fail(self, page):
         raise Unauthorized("the credentials were revoked")
