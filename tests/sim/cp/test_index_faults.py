@@ -1,11 +1,14 @@
-"""The index workload passes on a cluster with crashes and a network partition, and its checker finds planted bugs."""
+"""Indexes stay complete during faults, and the checker of the index workload finds planted bugs."""
 
 from random import Random
 
 import pytest
 
+from kvbus.cluster.membership import DOCUMENT
 from kvbus.torture.swarm.indexes import INDEXED_KEYSPACE, IndexedTickets
 from tests.mutants import indexes, planting
+from tests.sim.support.indexes import add_index, rows, tickets
+from tests.sim.support.rebalancing import cluster, finish, leave, replicas_of, roles, wait_for
 from tests.sim.support.worlds import settled_world
 
 RATE, SECONDS = 25, 16
@@ -41,3 +44,28 @@ def test_checker_finds_a_planted_bug(mutant, monkeypatch):
     mutant.plant()
     assert verdict_after_faults(1).ok is False
     assert planting.OWN_ERRORS == []
+
+
+def test_target_of_a_move_that_learns_of_a_keyspace_late_has_its_entries(monkeypatch):
+    def step_without_documents(tick, out):
+        step(tick.replace(frames=[(peer, frame) for peer, frame in tick.frames if frame[0] != DOCUMENT]), out)
+
+    world, records = cluster("cp"), tickets(20)
+    owners, target = roles(world)
+    client, node = world.client(owners[1]), world.processes[target].node
+    step = node.step
+    add_index(client)
+    world.timeline.run(2)
+    leave(world, owners[0])
+    wait_for(world, lambda: replicas_of(world, target).rebalancer.target.transfers)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "step", step_without_documents)
+        client.admin("keyspace", {"name": "new", "mode": "cp"})
+        add_index(client, keyspace="new")
+        client.put_many(records, keyspace="new")
+        world.timeline.run(1)
+        assert "new" not in node.keyspaces
+        assert replicas_of(world, target).rebalancer.target.transfers
+    finish(world)
+    world.timeline.run(2)
+    assert rows(world.client(target), keyspace="new") == [*records.items()]
