@@ -221,3 +221,18 @@ def test_index_of_a_collection_omits_foreign_keys(cluster):
     client.put("t/{a}/after", ticket(1))
     collection.put(("a", 2), {"rank": 1})
     assert [page.counted for page in pages(client, definition, count=True)] == [2]
+
+
+def test_deleted_records_are_read_in_slices(cluster, monkeypatch):
+    def counting(engine, keys):
+        counts.append(len(keys))
+        return multi_get(engine, keys)
+
+    client, records, counts = cluster.client(), tickets(300, tags=1), []
+    engine_class = type(cluster.world.processes["n1"].node.engine)
+    multi_get = engine_class.multi_get
+    client.put_many(records)
+    monkeypatch.setattr(engine_class, "multi_get", counting)
+    client.delete_many(records)
+    assert rows(client) == []
+    assert max(counts) <= 64 < len(records) <= sum(counts)
