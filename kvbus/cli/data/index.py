@@ -45,8 +45,8 @@ def list_indexes(
 ) -> None:
     """List the indexes with their size and progress.
 
-    "stored" is the estimated size on all members that respond, and "built" is the progress of the slowest one. -o json
-    also prints the complete definitions.
+    "stored" is the uncompressed size on all members that respond, and "built" is the progress of the slowest one.
+    -o json also prints the complete definitions.
     """
     only = ks or cluster.url_keyspace()
     with report_errors(output), connected(cluster, only or DEFAULT_KEYSPACE) as connection:

@@ -14,7 +14,17 @@ import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, PlainSerializer, RootModel, SecretStr
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    RootModel,
+    SecretStr,
+)
 
 from kvbus import InvalidValue
 from kvbus.client.values.index_fields import index_field, value_json
@@ -22,6 +32,7 @@ from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.indexes.definition import Definition
 from kvbus.core.indexes.encoding import parse
 from kvbus.core.indexes.query import IndexQuery, position_range
+from kvbus_modes.cp.indexes.records import ENTRY, NO_EXPIRY, Index
 
 Colour = Enum("Colour", {"RED": "red", "BLUE": "blue"})
 Size = StrEnum("Size", "SMALL LARGE")
@@ -49,8 +60,19 @@ TYPES = [
 ALIASES = [None, None, "otherName", "other", AliasChoices("first", "second")]
 
 
+def entry(definition, stored):
+    """Return the position and the record of the entry that a node derives."""
+    entries = {}
+    Index(b"", definition).add_changes(entries, b"name\0\0r/key", None, (NO_EXPIRY, parse(stored)))
+    return entries.popitem()
+
+
 def position(definition, stored):
-    return definition.position(b"key", definition.values(parse(stored)))[0]
+    return entry(definition, stored)[0]
+
+
+def is_misfit(definition, stored):
+    return ENTRY.unpack(entry(definition, stored)[1])[-1]
 
 
 def matches(definition, stored, *equal, **bounds):
@@ -116,8 +138,7 @@ def test_records_are_found_and_ordered_by_the_values_that_they_load_with(data, l
                 loaded = codec.decode("key", older)
             except InvalidValue:
                 continue
-            is_misfit = definition.position(b"key", definition.values(parse(older)))[1]
-            assert is_misfit or matches(definition, older, value_at(loaded, depth)[0])
+            assert is_misfit(definition, older) or matches(definition, older, value_at(loaded, depth)[0])
     for (value, order, _), (other, other_order, stored) in combinations(found, 2):
         assert matches(definition, stored, value) == (order == other_order)
         if value is not None:
@@ -207,8 +228,24 @@ def test_definition_follows_the_defaults_aliases_and_nesting_of_the_type(name, s
 
 
 def test_missing_field_without_a_constant_default_is_a_misfit():
-    definition = index_on(JsonCodec(User), "joined")
-    assert definition.position(b"key", definition.values({}))[1]
+    assert is_misfit(index_on(JsonCodec(User), "joined"), b"{}")
+
+
+@pytest.mark.parametrize("alias", [AliasPath("home", "city"), AliasChoices("town", AliasPath("home", "city"))])
+def test_record_that_may_have_its_field_at_a_nested_alias_is_a_misfit(alias):
+    codec = JsonCodec(pydantic.create_model("Model", city=(str, Field("Bern", validation_alias=alias))))
+    definition, stored = index_on(codec, "city"), b'{"home": {"city": "Chur"}}'
+    assert codec.decode("key", stored).city == "Chur"
+    assert is_misfit(definition, stored)
+    assert matches(definition, codec.encode("key", codec.decode("key", stored)), "Chur")
+
+
+def test_record_that_loads_only_with_ambiguous_aliases_is_a_misfit():
+    inner = pydantic.create_model("Inner", value=(int, Field(validation_alias="other")), other=(int, 0))
+    codec = JsonCodec(pydantic.create_model("Outer", inner=(inner, Field(validation_alias="older"))))
+    stored = b'{"older": {"value": 1, "other": 2}}'
+    assert codec.decode("key", stored).inner.value == 2
+    assert is_misfit(index_on(codec, "inner.value"), stored)
 
 
 @pytest.mark.parametrize(
