@@ -8,7 +8,7 @@ import uvicorn
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
 
-from kvbus import BadRequest, ClientError
+from kvbus import ClientError
 from store import Store, Ticket, User
 from tickets import newest_tickets, open_ticket
 from users import sign_up
@@ -36,7 +36,9 @@ def add_user(tenant: str, email: str, name: str):
 
 @app.exception_handler(ClientError)
 def report_failure(_: Request, error: ClientError):
-    return JSONResponse({"detail": error.code}, 400 if isinstance(error, BadRequest) else 503)
+    # The status 503 asks the caller to repeat the request, which would not fix these errors.
+    final_statuses = {"bad_request": 400, "too_large": 413, "possibly_undone": 409}
+    return JSONResponse({"detail": error.code}, final_statuses.get(error.code, 503))
 
 
 if __name__ == "__main__":
