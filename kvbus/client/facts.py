@@ -85,11 +85,11 @@ class ClusterFacts:
         return cast("Limits", self._hello["limits"])
 
     @property
-    def time_ms(self) -> int:
-        """The cluster time of the reply, in milliseconds since 1970."""
+    def time_ms(self) -> int | None:
+        """The cluster time of the reply, in milliseconds since 1970, or None if the node does not know it yet."""
         if "time_ms" not in self._hello:
             raise Unsupported("a node runs version 0.11.0, which does not report the cluster time; upgrade all nodes")
-        return cast("int", self._hello["time_ms"])
+        return cast("int | None", self._hello["time_ms"])
 
     def keyspace(self, name: str) -> KeyspaceFacts:
         """Return a keyspace, or raise ``UnknownKeyspace``."""

@@ -4,10 +4,12 @@ from math import ceil
 from typing import NamedTuple
 
 from kvbus.client.api.options import RequestParams
-from kvbus.client.api.procedures import Caller, Procedure, cluster_facts
+from kvbus.client.api.procedures import Caller, Pause, Procedure, cluster_facts
 from kvbus.client.facts import ClusterFacts
+from kvbus.errors import NoQuorum
 
 _MAX_AGE_SECONDS = 10.0
+_RETRY_SECONDS = 0.2
 
 
 class TimeSample(NamedTuple):
@@ -37,6 +39,22 @@ class RecentHello:
     def read(self, caller: Caller, params: RequestParams) -> Procedure[tuple[ClusterFacts, TimeSample]]:
         latest, now = self._latest, caller.clock()
         if latest is None or now - latest[1].asked_at > _MAX_AGE_SECONDS or params.keyspace not in latest[0].keyspaces:
-            facts = yield from cluster_facts(caller, params.keyspace, params.deadline_ms, max_age_seconds=0)
-            latest = self._latest = facts, TimeSample(facts.time_ms, now, caller.clock())
+            latest = self._latest = yield from _ask(caller, params)
         return latest
+
+
+def _ask(caller: Caller, params: RequestParams) -> Procedure[tuple[ClusterFacts, TimeSample]]:
+    """Repeat ``hello`` until it has the time, which a node lacks after its start until it has reached the others."""
+    deadline = caller.clock() + params.deadline_ms / 1000
+    while True:
+        asked_at = caller.clock()
+        left_ms = max(1, int((deadline - asked_at) * 1000))
+        facts = yield from cluster_facts(caller, params.keyspace, left_ms, max_age_seconds=0)
+        if facts.time_ms is not None:
+            return facts, TimeSample(facts.time_ms, asked_at, caller.clock())
+        if caller.clock() + 2 * _RETRY_SECONDS >= deadline:
+            raise NoQuorum(
+                "the node does not know the cluster time, because it has not reached a majority whose clocks agree; "
+                "nothing was written"
+            )
+        yield Pause(_RETRY_SECONDS)

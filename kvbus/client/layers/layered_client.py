@@ -140,7 +140,7 @@ class AsyncLayeredClient(AsyncOperations):
         """Return a durable job queue (CP keyspaces only). Threads or tasks that share it also share its polls.
 
         Args:
-            prefix: The prefix of the jobs' keys, such as ``"mail/"``. No collection may have the same one.
+            prefix: The prefix of the jobs' keys, such as ``"mail/"``. It must not begin with that of a collection.
             value_type: The type of the jobs' values, as in :meth:`collection`.
             lease_ms: The time in milliseconds after which another worker gets a job whose worker has stopped renewing
                 it. It must be at least 5,000.
@@ -149,7 +149,7 @@ class AsyncLayeredClient(AsyncOperations):
             exact: Whether a put raises ``InvalidValue`` unless the value reads back equal.
 
         Raises:
-            ValueError: A setting is out of range, or one of the client's collections would include the jobs.
+            ValueError: A setting is out of range, or the prefix collides with that of one of the client's collections.
         """
         params = resolve_params(self._defaults, {"keyspace": keyspace}, TRANSACT_OPTIONS, "queue")
         settings, codec = queue_settings(prefix, params, lease_ms, max_attempts), JsonCodec[Any](value_type, exact)

@@ -12,6 +12,7 @@ from kvbus import (
     BadRequest,
     InvalidValue,
     LeaseLost,
+    NoQuorum,
     QueueStats,
     RequestTimeout,
     TooLarge,
@@ -145,6 +146,30 @@ def test_block_renews_the_lease(kvbus_cluster, client, queue):
     with queue.claim():
         rival = numbers(kvbus_cluster.client()).claim(wait_ms=2 * LEASE_MS)
     assert (rival, stored(client)) == (None, [])
+
+
+def test_block_keeps_its_job_although_a_renewal_gets_no_reply(kvbus_cluster, queue):
+    queue.put(1)
+    with numbers(kvbus_cluster.client(deadline_ms=60_000)).claim():
+        kvbus_cluster.lose_next_reply()
+        kvbus_cluster.sleep(LEASE_SECONDS / 2)
+        rival = queue.claim(wait_ms=2 * LEASE_MS)
+    assert rival is None
+
+
+@pytest.mark.kvbus(mode="sim", nodes=3, keyspaces={"default": KEYSPACES["default"]})
+def test_put_waits_until_a_node_with_a_wrong_clock_has_learned_the_cluster_time(kvbus_cluster):
+    world = kvbus_cluster.world
+    kvbus_cluster.kill("n1")
+    world.processes["n1"].clock.jump_ms(365 * 86_400_000)
+    kvbus_cluster.partition("n1|n2,n3")
+    kvbus_cluster.start("n1")
+    queue = numbers(kvbus_cluster.client("n1"))
+    with pytest.raises(NoQuorum, match="cluster time"):
+        queue.put(1)
+    world.timeline.at(world.timeline.now + 0.5, world.heal)
+    queue.put(2)
+    assert queue.claim().value == 2
 
 
 @pytest.mark.asyncio
@@ -309,6 +334,13 @@ def test_transaction_of_jobs_without_a_tag_is_repeatable_and_they_can_add_furthe
     for job in [queue.claim() for _ in range(3)]:
         client.transact(lambda t, job=job: (queue.within(t).put(job.value * 10), job.ack(t)))
     assert sorted((job.value, job.tag) for job in iter(queue.claim, None)) == [(10, None), (20, None), (30, None)]
+
+
+def test_acknowledgement_on_another_tag_names_the_argument_of_put(client, queue):
+    queue.put(1)
+    job = queue.claim()
+    with pytest.raises(BadRequest, match=r"pass tag to put\(\)"):
+        client.transact(lambda t: (t.put("{acme}/sent", "1"), job.ack(t)))
 
 
 def test_transaction_in_another_keyspace_is_refused(client, queue):
