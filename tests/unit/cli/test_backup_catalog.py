@@ -274,5 +274,5 @@ def test_a_manifest_keeps_its_loss_epoch():
 
 @pytest.mark.parametrize(("nodes", "is_foreign"), [("abc", False), ("", False), ("xyz", True)])
 def test_exact_restore_calls_a_backup_foreign_only_if_its_node_ids_show_that(capsys, nodes, is_foreign):
-    _confirm(backup(1, nodes), "kv", SimpleNamespace(node_ids=tuple("abc")), True, {})
+    _confirm(backup(1, nodes), "the backup", "kv", SimpleNamespace(node_ids=tuple("abc")), True, {})
     assert ("another cluster" in capsys.readouterr().err) == is_foreign

@@ -105,7 +105,9 @@ def test_mistake_gets_a_message_that_names_the_fix(index, words, message):
     assert message in kvbus("index", *words.format(id=index.id).split(), code=1)
 
 
-def test_list_status_and_metrics_show_an_index_until_it_is_dropped(cluster, index):
+def test_list_status_and_metrics_show_an_index_until_it_is_dropped(cluster, index, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
+
     def samples():
         families = NodeCollector(cluster.world.processes["n1"].node, dict, cluster.now).collect()
         return {each.name: each for family in families for each in family.samples if "index" in each.labels}
