@@ -111,7 +111,8 @@ def _with_cpu_seconds[T](function: Callable[[], T]) -> tuple[T, float]:
 def _drain(pool: Executor, store: Store, jobs: int) -> Drain:
     store.fill(jobs)
     before = exact_cpu_seconds(store.process_ids) or 0.0
-    results = [*pool.map(_with_cpu_seconds, [store.work] * _WORKERS)]
+    futures = [pool.submit(_with_cpu_seconds, store.work) for _ in range(_WORKERS)]
+    results = [future.result() for future in futures]
     server_seconds = (exact_cpu_seconds(store.process_ids) or 0.0) - before
     ended_at = sorted(each for times, _ in results for each in times)
     if len(ended_at) != jobs:

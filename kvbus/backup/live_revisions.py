@@ -27,7 +27,7 @@ class LiveRevisions:
         # An empty backup has no page, but its keyspace may have had a higher ``rev_base``.
         self._reached = {each.name for each in targets if self._rev_base(each.name) + longest >= each.backup.max_rev}
         for target in targets:
-            archived = target.recovered.revisions if target.recovered else {}
+            archived: Mapping[int, int] = target.recovered.revisions if target.recovered else {}
             if any(self._rev_base(target.name) + log_ends.get(group, 0) < rev for group, rev in archived.items()):
                 self._reached.discard(target.name)
 

@@ -209,4 +209,7 @@ class LayeredClient(Operations):
         return Semaphore(self._caller, with_permits(settings, size), self._perform)
 
     def _new_timer(self) -> Timer:
-        return Timer(self._caller.clock, lambda seconds: self._perform(sleep(seconds)))
+        def pause(seconds: float) -> object:
+            return self._perform(sleep(seconds))
+
+        return Timer(self._caller.clock, pause)

@@ -4,10 +4,10 @@ Source: FORMATS.md, "Index records".
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import call
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from kvbus.core.indexes.definition import Definition, definition_of
 from kvbus.core.indexes.encoding import AFTER_VALUES, MISFIT, parse
@@ -22,6 +22,8 @@ ENTRY = Struct("<8s2sH?")
 NO_EXPIRY = bytes(8)
 _NUMBER_BYTES = 8
 _HIDDEN = 0x8000
+_encode = cast("Callable[[Callable[[object], bytes], object], bytes]", call)
+"""Applies an encoder to a value. Pyright cannot infer the type of ``call`` as an argument of ``map``."""
 
 type Contents = tuple[bytes, object]
 """A record's expiry time, as an entry stores it, and its parsed value."""
@@ -65,11 +67,11 @@ class Index(NamedTuple):
             return 0
         tag, encoders, growth_bytes = definition.tag(rest), definition.encoders, 0
         if before:
-            entry_key = b"".join([head, tag, *map(call, encoders, before), b"\0", rest])
+            entry_key = b"".join([head, tag, *map(_encode, encoders, before), b"\0", rest])
             entries[entry_key] = b""
             growth_bytes -= len(entry_key) + ENTRY.size
         if new and after:
-            fields: list[bytes] = [*map(call, encoders, after)]
+            fields = [*map(_encode, encoders, after)]
             entry_key = b"".join([head, tag, *fields, b"\0", rest])
             entries[entry_key] = ENTRY.pack(new[0], key[SPACE_BYTES:ENGINE_HEAD_BYTES], len(rest), MISFIT in fields)
             growth_bytes += len(entry_key) + ENTRY.size
