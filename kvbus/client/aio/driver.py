@@ -182,7 +182,13 @@ class AsyncDriver(DefaultOptions):
         loop, tasks = asyncio.get_running_loop(), list[asyncio.Task[None]]()
         # The procedure is no part of the caller's request, so it must not inherit its context, such as its trace.
         timer = loop.call_later(seconds, lambda: tasks.append(loop.create_task(perform())), context=Context())
-        return lambda: [timer.cancel(), *(task.cancel() for task in tasks)]
+
+        def stop() -> None:
+            timer.cancel()
+            for task in tasks:
+                task.cancel()
+
+        return stop
 
     def _can_use(self, loop: asyncio.AbstractEventLoop) -> bool:
         return self._loop is loop or self._loop is None or os.getpid() != self._process
