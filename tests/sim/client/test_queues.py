@@ -364,7 +364,9 @@ def test_stats_and_listing_cover_all_jobs(kvbus_cluster, client):
     assert oldest_due_ms + 1000 <= queue.stats().oldest_due_ms < oldest_due_ms + 1200
 
 
-def test_largest_value_has_room_for_the_longest_error(client):
+def test_largest_value_has_room_for_the_longest_error(client, caplog):
+    # A parallel worker of pytest cannot report a captured log that has a lone surrogate.
+    caplog.set_level("CRITICAL", "kvbus")
     queue, room = client.queue("job/", str, max_attempts=2), client.hello()["limits"]["value_bytes"] - HEADER_BYTES
     with pytest.raises(TooLarge, match="put its key into the job"):
         queue.put("x" * (room - 1))
