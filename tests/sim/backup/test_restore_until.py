@@ -236,3 +236,16 @@ def test_interrupted_restore_continues_with_its_own_time(site, monkeypatch):
     site.restore()
     assert site.contents() == expected
     assert not site.client.get(MARKER_KEY).values
+
+
+def test_time_whose_changes_were_deleted_does_not_give_the_last_backup_of_a_dropped_keyspace(site):
+    site.client.admin("keyspace", {"name": "gone", "mode": "cp"})
+    site.world.timeline.run(2)
+    spared = site.back_up()
+    site.client.admin("drop_keyspace", {"name": "gone"})
+    site.client.put("order/{anna}", "later")
+    moment = site.moment()
+    site.back_up("--keep", "1")
+    site.replace_cluster()
+    assert f"backup {spared} has no history of app, so" in site.refusal("--until", moment)
+    assert site.restore("--at", spared).keyspaces.keys() == {"app", "default", "gone"}
