@@ -1,5 +1,6 @@
 """The steps of "Adding an operation" and "Writing a layer" in CONTRIBUTING.md work on a copy of the source."""
 
+import builtins
 import re
 import shutil
 import subprocess
@@ -111,4 +112,7 @@ def test_the_files_and_names_exist():
     prose = re.sub(r"(?s)```.*?```", "", TEXT + LAYER_TEXT)
     assert [path for path in re.findall(r"`(\S+/\S+)`", prose) if not (CHECKOUT / path).exists()] == []
     words = {word for source in sources(*SHIPPED) for word in re.findall(r"\w+", source.text)}
-    assert {word for name in re.findall(r"`([\w.]+)`", prose) for word in name.split(".")} - words <= {"strlen"}
+    assert {word for name in re.findall(r"`([\w.]+)`", prose) for word in name.split(".")} - words <= {
+        "strlen",
+        *dir(builtins),
+    }

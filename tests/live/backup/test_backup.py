@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import count
 from shutil import copytree, rmtree
 from threading import Event
+from unittest.mock import ANY
 
 import pytest
 from typer.testing import CliRunner
@@ -32,6 +33,8 @@ from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
 
 pytestmark = pytest.mark.tier("data")
+MOMENT = {"time_ms": ANY, "cursor": None}
+"""The further fields of a restored keyspace that has no history."""
 
 
 def started(cluster, *arguments):
@@ -129,7 +132,7 @@ def test_if_absent_undoes_a_delete_and_keeps_newer_values(single, tmp_path, keys
         client.put(b"b/1", b"newer")
         assert "already has keys" in kvbus(single, "restore", tmp_path, "--prefix", "b/", code=1)
         counts = json.loads(kvbus(single, "restore", tmp_path, "--prefix", "b/", "--if-absent", "-o", "json"))
-        assert counts["keyspaces"] == {keyspace: {"restored": 1, "expired": 0, "present": 2}}
+        assert counts["keyspaces"] == {keyspace: {"restored": 1, "expired": 0, "present": 2} | MOMENT}
         assert contents(single, keyspace, b"b/") == original | {b"b/1": [b"newer"]}
         if revision is not None:
             with pytest.raises(Conflict):
@@ -155,8 +158,8 @@ def test_exact_restore_with_parts_undoes_the_changes_of_one_tenant(single, tmp_p
                 assert "bank: 1 key that the backup lacks will be deleted" in done.stderr
                 assert f"the target is cluster {client.hello()['cluster']}\n" in done.stderr
                 counts = {"restored": restored, "expired": 0, "present": 0, "deleted": 1}
-                assert json.loads(done.stdout)["keyspaces"] == {"bank": counts}
-            # Wait for a renewal, which has to cope with the raised revisions.
+                assert json.loads(done.stdout)["keyspaces"] == {"bank": counts | MOMENT}
+            # Wait for a renewal of the lock.
             assert not lock.wait_lost(2500)
         assert dict(orders.items()) == {(42, 0): "good", (42, 1): "good", (42, 2): "good", (43, 9): "bad"}
     assert "no key" in kvbus(single, *restore, "[45]", code=3)

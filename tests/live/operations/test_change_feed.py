@@ -10,6 +10,7 @@ from functools import partial
 from itertools import count
 from random import Random
 from threading import Event
+from unittest.mock import ANY
 
 import pytest
 
@@ -125,7 +126,7 @@ def test_command_prints_each_batch_at_once_and_resumes_after_a_cursor(cluster):
     with Client(cluster.addresses, keyspace="people") as client:
         rev = client.put("key", "value").rev
     line = first_line(lambda line: line["changes"], "--after", cursor)
-    assert line["changes"] == [{"key": "key", "value": "value", "rev": rev}]
+    assert line["changes"] == [{"key": "key", "value": "value", "rev": rev, "time_ms": ANY}]
 
 
 def test_transaction_that_is_larger_than_a_page_arrives_whole(cluster):

@@ -109,7 +109,7 @@ def test_repeated_restore_applies_the_settings_that_its_first_run_has_left(into,
 def test_restore_in_place_gives_new_revisions_only_to_the_keys_that_it_writes():
     world = cluster("cp")
     client, saved = world.client(), SavedKeyspace(world)
-    written, untouched = client.get("key-0").rev, client.put("lock", "held").rev
+    written, untouched = client.put("key-0", "changed").rev, client.put("lock", "held").rev
     world.stop("n3")
     world.timeline.run(5)
     saved.restore()
