@@ -5,6 +5,7 @@ from base64 import urlsafe_b64decode
 
 import pytest
 
+from kvbus.backup import procedure
 from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
 from kvbus.core.backup.marker import MARKER_KEY
@@ -95,6 +96,34 @@ def test_new_cluster_gets_the_latest_archived_state_by_default(site):
     result = site.restore()
     assert site.all_contents() == {"app": expected, "default": {}}
     assert f"default: the state of backup {site.backup}, without later changes" in result.stderr
+
+
+def back_up_without_a_cut(site, monkeypatch):
+    """Take a backup that changes cannot continue, as the command of version 0.11.0 does."""
+    with monkeypatch.context() as patch:
+        patch.setattr(procedure, "_cut", lambda *_: None)
+        return site.back_up()
+
+
+@pytest.mark.parametrize("until", ["time", "end", None])
+def test_newer_backup_without_a_cut_does_not_hide_archived_changes(site, monkeypatch, until):
+    newer = back_up_without_a_cut(site, monkeypatch)
+    site.client.put("{anna}", "later")
+    expected, moment = site.contents(), site.moment()
+    site.archive()
+    site.replace_cluster()
+    arguments = ["--until", moment if until == "time" else until] if until else []
+    assert f"--at {site.backup} --until {moment if until == 'time' else 'end'}," in site.refusal(*arguments)
+    site.restore("--at", newer, "--ks", "app", "--into", "alone")
+    assert site.state_at(moment, "--at", site.backup) == expected == site.contents("alone") | {"{anna}": "later"}
+
+
+def test_backup_without_a_cut_is_restored_if_no_later_change_is_archived(site, monkeypatch):
+    back_up_without_a_cut(site, monkeypatch)
+    expected = site.contents()
+    site.replace_cluster()
+    site.restore()
+    assert site.contents() == expected
 
 
 def test_at_selects_the_backup_alone_and_names_the_later_time(site):
