@@ -89,7 +89,8 @@ class ClusterFacts:
         """The cluster time of the reply, in milliseconds since 1970, or None if the node does not know it yet."""
         if "time_ms" not in self._hello:
             raise Unsupported("a node runs version 0.11.0, which does not report the cluster time; upgrade all nodes")
-        return cast("int | None", self._hello["time_ms"])
+        time_ms = cast("float | None", self._hello["time_ms"])
+        return None if time_ms is None else int(time_ms)
 
     def keyspace(self, name: str) -> KeyspaceFacts:
         """Return a keyspace, or raise ``UnknownKeyspace``."""
