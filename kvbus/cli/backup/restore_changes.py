@@ -24,7 +24,7 @@ async def add_changes(
     driver: Driver, recovery: Recovery, targets: Sequence[Target], times: Mapping[str, float], tables: AsyncExitStack
 ) -> list[Target]:
     """Return the targets with their changes up to ``times``. ``tables`` frees the temporary files."""
-    recovered, unreachable = {each.name: each for each in targets}, list[UnreachableTime]()
+    recovered, unreachable, reached = {each.name: each for each in targets}, list[UnreachableTime](), list[str]()
     for name, until_ms in times.items():
         table = tables.enter_context(closing(ChangeTable()))
         with reported_progress(f"reading the changes of {recovered[name].source}", "objects") as progress:
@@ -32,10 +32,14 @@ async def add_changes(
                 recovered[name] = await driver.run(recovery.run(recovered[name], until_ms, table, progress))
             except UnreachableTime as error:
                 unreachable.append(error)
+            else:
+                reached.append(f"--ks {recovered[name].source}")
     if unreachable:
         latest_ms = min(each.latest_ms for each in unreachable)
         latest = f"time is --until {utc_text(latest_ms)}" if latest_ms else f"state is --at {recovery.base.name}"
-        raise ConfigError(f"{'; '.join(map(str, unreachable))}; nothing was restored; the latest possible {latest}")
+        problems = "; ".join(map(str, unreachable))
+        others = f"{' '.join(reached)} can reach that time; otherwise " if reached else ""
+        raise ConfigError(f"{problems}; nothing was restored; {others}the latest possible {latest}")
     return [*recovered.values()]
 
 

@@ -278,3 +278,17 @@ def test_time_whose_changes_were_deleted_does_not_give_the_last_backup_of_a_drop
     site.replace_cluster()
     assert f"backup {spared} has no history of app, so" in site.refusal("--until", moment)
     assert site.restore("--at", spared).keyspaces.keys() == {"app", "default", "gone"}
+
+
+def test_dropped_copy_does_not_hide_that_the_other_keyspaces_reach_a_time(site):
+    site.restore("--until", site.moment(), "--ks", "app", "--into", "copy")
+    site.world.timeline.run(2)
+    site.back_up()
+    site.client.admin("drop_keyspace", {"name": "copy"})
+    site.client.put("order/{anna}", "later")
+    moment, expected = site.moment(), site.contents()
+    site.archive()
+    site.replace_cluster()
+    assert "--ks app can reach that time" in site.refusal("--until", moment)
+    site.restore("--until", moment, "--ks", "app")
+    assert site.contents() == expected
