@@ -118,6 +118,15 @@ def test_newer_backup_without_a_cut_does_not_hide_archived_changes(site, monkeyp
     assert site.state_at(moment, "--at", site.backup) == expected == site.contents("alone") | {"{anna}": "later"}
 
 
+def test_time_of_a_loss_that_selects_a_backup_without_a_cut_names_the_earlier_backup(site, monkeypatch):
+    back_up_without_a_cut(site, monkeypatch)
+    site.client.put("{anna}", "later")
+    site.archive()
+    lost_at = site.moment()
+    site.replace_cluster()
+    assert f"--at {site.backup} --until end," in site.refusal("--at", lost_at, "--until", "end")
+
+
 def test_backup_without_a_cut_is_restored_if_no_later_change_is_archived(site, monkeypatch):
     back_up_without_a_cut(site, monkeypatch)
     expected = site.contents()
