@@ -173,6 +173,22 @@ async def check_semaphore(client, key):
     assert not await done(client.exists(key + b"/0", keyspace="bank"))
 
 
+async def check_index(client, key):
+    records = client.collection("indexed/", keyspace="bank")
+    by_name = records.index("text:name")
+    await done(by_name.create())
+    await done(records.put(key.hex(), {"name": key.hex()}))
+    assert (await done(by_name.page((key.hex(),)))).items == [(key.hex(), {"name": key.hex()})]
+
+
+async def check_queue(client, key):
+    jobs = client.queue("job/", str, keyspace="bank")
+    await done(jobs.put(key.hex()))
+    job = await done(jobs.claim(wait_ms=30_000))
+    assert job.value == key.hex()
+    await done(job.ack())
+
+
 async def check_node_requests(client, _):
     assert await done(client.ping()) is None
     assert "bank" in (await done(client.hello()))["keyspaces"]
@@ -203,6 +219,8 @@ CHECKS = {
     "changes": check_changes,
     "lock": check_lock,
     "semaphore": check_semaphore,
+    "index_page": check_index,
+    "queue": check_queue,
     **dict.fromkeys(("ping", "hello", "topology", "stats", "admin"), check_node_requests),
 }
 """The check of each public method. A check receives either client and a key that nothing else uses."""
@@ -260,6 +278,8 @@ def test_every_operation_works_in_every_layout(tmp_path, layout):
                     await done(client.put("ready", "1", keyspace="bank"))
                 keys = keys_elsewhere(await awaiting.topology())
                 if layout == "first node gone":
+                    # A cluster's first index needs all members.
+                    await check_index(blocking, next(keys))
                     nodes.terminate("n1")
                     await asyncio.sleep(0.1)
                 for client in (blocking, awaiting):

@@ -230,7 +230,8 @@ def test_round_trip_gives_the_same_dump_and_an_earlier_backup_can_be_restored(cl
 def test_dump_that_a_switch_to_cp_overtakes_names_the_switch(cluster):
     run_on(cluster, "keyspace", "add", "dumped")
     with Client(cluster.addresses, keyspace="dumped", deadline_ms=DEADLINE_MS) as client:
-        client.put_many({b"%d" % number: b"v" * 100 for number in range(5000)}, raise_on_error=True)
+        # The dump reads large pages ahead, so it needs several of them to be overtaken.
+        client.put_many({b"%d" % number: b"v" * 100 for number in range(20_000)}, raise_on_error=True)
     command = [sys.executable, "-m", "kvbus", "dump", "--ks", "dumped", "--dir", str(cluster.folder)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as run:
         # The dump waits while its output is not read.

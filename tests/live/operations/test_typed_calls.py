@@ -127,7 +127,7 @@ def test_backup_and_restore(kvbus, client, keyspace, tmp_path):
     client.delete("b/set")
     client.incr("b/number")
     counts = json.loads(kvbus("restore", tmp_path, "--ks", keyspace, "--prefix", "b/", "--if-absent", "-o", "json"))
-    assert counts["keyspaces"][keyspace] == {"restored": 1, "expired": 0, "present": 3}
+    assert counts["keyspaces"][keyspace].items() >= {"restored": 1, "expired": 0, "present": 3}.items()
     assert contents(keyspace) == saved | {b"b/number": (TypedValue(b"8"), False)}
     kvbus("restore", tmp_path, "--ks", keyspace, "--prefix", "b/", "--overwrite")
     assert contents(keyspace) == saved

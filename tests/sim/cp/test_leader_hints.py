@@ -97,7 +97,7 @@ def test_coordinated_reads_batches_and_ap_writes_stay_on_one_node():
     world.requests.clear()
     client.put_many(dict.fromkeys(KEYS, b"v"))
     for key in KEYS:
-        client.get(key, with_ttl=True)
+        client.get(key, receipt=True)
         client.put(key, b"v", keyspace="cache")
     assert len(world.requests) == 1 + 2 * len(KEYS)
     assert len({name for name, _ in world.requests}) == 1
@@ -131,7 +131,7 @@ def test_reply_names_the_leader_only_on_request_in_a_cp_keyspace(keyspace, asks,
 def test_writes_leave_a_paused_leader_before_an_election_can_end():
     world = RecordingWorld()
     client = connected_client(world)
-    client.get(b"k", with_ttl=True)
+    client.get(b"k", receipt=True)
     home = world.requests[-1][0]
     key = next(key for key in KEYS if world.leader(key) != home)
     other = next(each for each in KEYS if each != key and world.leader(each) == world.leader(key))
