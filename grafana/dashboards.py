@@ -153,7 +153,7 @@ def load() -> Dashboard:
         graph(
             "Archive age by keyspace",
             "Age of the latest state that can be restored. A keyspace without writes is archived once a minute. "
-            "The panel is empty unless kvbus backup --follow has run.",
+            "The panel is empty while no kvbus backup --follow has run.",
             {"{{keyspace}}": "time() - max by (keyspace) (kvbus_last_archive_timestamp_seconds > 0)"},
             unit="s",
         ),
@@ -166,7 +166,8 @@ def load() -> Dashboard:
         ),
         graph(
             "Progress by index",
-            "Share of each index that the slowest node has built. Queries can fail until it reaches 100%.",
+            "Share of each index that the slowest node has built. Queries can fail until it reaches 100%. "
+            "The panel is empty while no keyspace has an index.",
             {"{{keyspace}} {{index}}": "min by (keyspace, index) (kvbus_index_built_ratio)"},
             unit="percentunit",
         ),

@@ -190,5 +190,6 @@ def test_accepted_loss_is_refilled_from_the_backup_with_higher_fencing_tokens(in
         kvbus(nodes, *(placeholders.get(word, word) for word in shlex.split(command)[1:]))
     for space in SPACES:
         assert contents(nodes, space, b"key") == incident.filled[space]
-    assert min(incident.tokens()) > max(tokens)
+    # A restore in place leaves the revisions alone, so each lock continues with its own Raft group.
+    assert all(later > earlier for later, earlier in zip(incident.tokens(), tokens, strict=True))
     assert kvbus(nodes, "accept-loss") == "no data is lost, so nothing was changed\n"

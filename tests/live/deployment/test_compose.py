@@ -138,8 +138,9 @@ def test_each_query_has_data_from_the_traffic_or_its_panel_says_why_not(containe
     http = {name: SimpleNamespace(http=f"127.0.0.1:{each.port + 3}") for name, each in nodes.items()}
     everything = [panel for board in BOARDS for panel in panels(board)]
     explained = [panel["title"] for panel in everything if "is empty while" in panel["description"]]
-    histories = ["History size by keyspace", "History age by keyspace"]
-    assert explained == [*histories, "Errors and degraded replies", "Block cache hits", "Disk usage"]
+    histories = ["History size by keyspace", "History age by keyspace", "Archive age by keyspace"]
+    indexes = ["Size by index", "Progress by index"]
+    assert explained == [*histories, *indexes, "Errors and degraded replies", "Block cache hits", "Disk usage"]
 
     def with_empty_query():
         return [
