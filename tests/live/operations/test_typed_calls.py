@@ -127,7 +127,8 @@ def test_backup_and_restore(kvbus, client, keyspace, tmp_path):
     client.delete("b/set")
     client.incr("b/number")
     counts = json.loads(kvbus("restore", tmp_path, "--ks", keyspace, "--prefix", "b/", "--if-absent", "-o", "json"))
-    assert counts["keyspaces"][keyspace].items() >= {"restored": 1, "expired": 0, "present": 3}.items()
+    expected = {"restored": 1, "expired": 0, "present": 3, "time_ms": counts["taken_at_ms"], "cursor": None}
+    assert counts["keyspaces"][keyspace] == expected
     assert contents(keyspace) == saved | {b"b/number": (TypedValue(b"8"), False)}
     kvbus("restore", tmp_path, "--ks", keyspace, "--prefix", "b/", "--overwrite")
     assert contents(keyspace) == saved
