@@ -7,7 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from kvbus import BadRequest, ClientError, ConfigError, LockLost, LockTimeout, Unsupported
+from kvbus.client.api import transactions
 from kvbus.client.api.lease import Lease, LockSettings
+from kvbus.client.replies import GetReply
 
 pytestmark = [
     pytest.mark.asyncio,
@@ -100,6 +102,21 @@ async def test_a_fence_survives_a_renewal_that_changes_the_revision(kvbus_cluste
     async with kvbus_cluster.async_client(keyspace="shop") as client, client.lock("{a}/lock", ttl_ms=9000) as lock:
         await client.put("{a}/lock", (await client.get("{a}/lock")).value, ttl_ms=9000)
         await client.transact(lambda t: t.put("{a}/x", "1"), fence=lock)
+        assert (await client.get("{a}/x")).value == b"1"
+
+
+async def test_a_fence_survives_a_reply_without_a_revision_as_from_a_switch_to_ap(kvbus_cluster, monkeypatch):
+    reply_to = transactions.reply_to
+
+    def without_revision(request):
+        transactions.reply_to = reply_to
+        return GetReply((yield from reply_to(request)).values, None)
+
+    async with kvbus_cluster.async_client(keyspace="shop") as client, client.lock("{a}/lock", ttl_ms=9000) as lock:
+        await client.put("{a}/lock", (await client.get("{a}/lock")).value, ttl_ms=9000)
+        monkeypatch.setattr(transactions, "reply_to", without_revision)
+        await client.transact(lambda t: t.put("{a}/x", "1"), fence=lock)
+        assert transactions.reply_to is reply_to
         assert (await client.get("{a}/x")).value == b"1"
 
 
