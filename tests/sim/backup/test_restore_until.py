@@ -118,6 +118,13 @@ def test_newer_backup_without_a_cut_does_not_hide_archived_changes(site, monkeyp
     assert site.state_at(moment, "--at", site.backup) == expected == site.contents("alone") | {"{anna}": "later"}
 
 
+def test_own_cluster_is_not_advised_to_restore_its_present_state(site, monkeypatch):
+    back_up_without_a_cut(site, monkeypatch)
+    site.client.put("{anna}", "mistake")
+    site.archive()
+    assert f"--at {site.backup} --until TIME," in site.refusal("--ks", "app", "--exact", "--yes")
+
+
 def test_time_of_a_loss_that_selects_a_backup_without_a_cut_names_the_earlier_backup(site, monkeypatch):
     back_up_without_a_cut(site, monkeypatch)
     site.client.put("{anna}", "later")
