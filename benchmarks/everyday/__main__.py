@@ -2,9 +2,10 @@
 
 Each call is made by one caller, through the blocking client, asyncio, the command line or a gateway. A figure is the
 median of the rounds. The CPU time is that of the caller, the gateway and the nodes together. With ``--baseline``,
-another installation of kvbus gets its own cluster, and the two take turns. With ``--mongodb``, the baseline is a
-replica set of MongoDB, which has only the blocking client's cases and ignores ``--ttl-ms``. Neither store encrypts its
-traffic, and both fsync a write on two members.
+another installation of kvbus gets its own cluster, and the two take turns. The last two columns are then the lowest and
+the highest speed-up of a round. With ``--mongodb``, the baseline is a replica set of MongoDB, which has only the
+blocking client's cases and ignores ``--ttl-ms``. Neither store encrypts its traffic, and both fsync a write on two
+members.
 
 Each comparison of reads has equal guarantees. Beside a CP keyspace, MongoDB uses the read concern ``linearizable``. The
 cases whose name begins with "stale" compare ``stale=True`` with the read concern ``majority``, with which the primary
@@ -97,7 +98,9 @@ def main(
         # Neither the path nor the working directory may lead that interpreter to this checkout.
         pythons["baseline"] = ["env", "-u", "PYTHONPATH", "PYTHONSAFEPATH=1", str(baseline.absolute())]
     load: dict[str, object] = {"keys": keys, "value_bytes": value_bytes, "ttl_ms": ttl_ms}
-    headings = ["ms", "CPU ms", *(["baseline ms", "CPU ms", "speed-up", "in CPU time"] if baseline or mongodb else [])]
+    headings = ["ms", "CPU ms"]
+    if baseline or mongodb:
+        headings += ["baseline ms", "CPU ms", "speed-up", "in CPU time", "lowest", "highest"]
     print(f"{'case':48}", *(f"{heading:>11}" for heading in headings))
     for mode in modes or ("cp", "ap"):
         with TemporaryDirectory(prefix="everyday-") as folder, Children(Path(folder)) as children:
@@ -115,9 +118,11 @@ def _compare(stores: Sequence[Store], case: str, rounds: int, seconds: float) ->
     for each in stores:
         each.measure(case, 0)
     results = [[figure for each in stores for figure in each.measure(case, seconds)] for _ in range(rounds)]
-    if len(stores) > 1:
-        results = [[*row, row[2] / row[0], row[3] / row[1]] for row in results]
-    return [median(column) for column in zip(*results, strict=True)]
+    medians = [median(column) for column in zip(*results, strict=True)]
+    if len(stores) == 1:
+        return medians
+    speed_ups = [row[2] / row[0] for row in results]
+    return [*medians, median(speed_ups), median(row[3] / row[1] for row in results), min(speed_ups), max(speed_ups)]
 
 
 if __name__ == "__main__":
