@@ -22,6 +22,7 @@ from kvbus.client.sync.operations import Operations
 from kvbus.client.sync.stored_index import StoredIndex
 from kvbus.client.sync.transaction import Transaction
 from kvbus.client.values.json_codec import JsonCodec
+from kvbus.core.operations import MEMBER_DOWN
 from kvbus.errors import BadRequest, ClientError, IndexNotReady
 
 _OUTAGE_PAUSE_SECONDS = 0.5
@@ -88,7 +89,8 @@ class Queue[T]:
             try:
                 return self._claim(deadline)
             except ClientError as error:
-                if isinstance(error, PERMANENT) or clock() >= deadline:
+                is_permanent = isinstance(error, PERMANENT) and error.details.get("cause") != MEMBER_DOWN
+                if is_permanent or clock() >= deadline:
                     raise
                 if not has_warned:
                     _log.warning("the queue %r waits for the cluster: %s", self._settings.prefix, error)

@@ -313,6 +313,22 @@ async def test_worker_survives_an_outage_while_it_waits_and_while_it_acknowledge
         worker.cancel()
 
 
+@pytest.mark.asyncio
+@pytest.mark.kvbus(mode="sim", nodes=3, keyspaces=KEYSPACES)
+async def test_worker_waits_for_the_member_that_the_first_index_needs(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        queue = numbers(client)
+        await queue.put(1)
+        kvbus_cluster.kill("n3")
+        await asyncio.sleep(5)
+        with pytest.raises(Unsupported, match="force-remove n3"):
+            await queue.claim(wait_ms=1000)
+        first_job = asyncio.ensure_future(anext(queue.consume()))
+        await asyncio.sleep(5)
+        kvbus_cluster.start("n3")
+        assert (await first_job).value == 1
+
+
 @pytest.mark.parametrize("job_comes_first", [False, True])
 def test_job_takes_the_tag_of_its_transaction_in_any_order(client, queue, job_comes_first):
     def order(t):
