@@ -38,7 +38,9 @@ async def add_changes(
         latest_ms = min(each.latest_ms for each in unreachable)
         latest = f"time is --until {utc_text(latest_ms)}" if latest_ms else f"state is --at {recovery.base.name}"
         problems = "; ".join(map(str, unreachable))
-        others = f"{' '.join(reached)} can reach that time; otherwise " if reached else ""
+        alone = "".join(f"--ks {each.source} " for each in targets if each.name not in times)
+        rest = f", and {alone}--at {recovery.base.name} without --until restores the keyspaces that have no history"
+        others = f"{' '.join(reached)} can reach that time{rest if alone else ''}; otherwise " if reached else ""
         raise ConfigError(f"{problems}; nothing was restored; {others}the latest possible {latest}")
     return [*recovered.values()]
 

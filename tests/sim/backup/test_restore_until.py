@@ -134,6 +134,22 @@ def test_time_of_a_loss_that_selects_a_backup_without_a_cut_names_the_earlier_ba
     assert f"--at {site.backup} --until end," in site.refusal("--at", lost_at, "--until", "end")
 
 
+def test_backup_that_had_not_ended_by_the_time_is_not_advised(site, monkeypatch):
+    too_early = utc_text(site.manifests[0].taken_at_ms - 1)
+    newer = back_up_without_a_cut(site, monkeypatch)
+    site.client.put("{anna}", "later")
+    site.archive()
+    assert f"backup {newer} ended after {too_early}; omit --at" in site.refusal("--at", newer, "--until", too_early)
+
+
+def test_backup_without_a_cut_names_the_earlier_one_that_the_own_history_continues(site, monkeypatch):
+    back_up_without_a_cut(site, monkeypatch)
+    site.client.put("{anna}", "later")
+    moment = site.moment()
+    assert f"try --ks app --at {site.backup}," in site.refusal("--until", moment, "--ks", "app", "--into", "copy")
+    assert site.state_at(moment, "--at", site.backup) == site.contents()
+
+
 def test_backup_without_a_cut_is_restored_if_no_later_change_is_archived(site, monkeypatch):
     back_up_without_a_cut(site, monkeypatch)
     expected = site.contents()
@@ -305,6 +321,7 @@ def test_dropped_copy_does_not_hide_that_the_other_keyspaces_reach_a_time(site):
     moment, expected = site.moment(), site.contents()
     site.archive()
     site.replace_cluster()
-    assert "--ks app can reach that time" in site.refusal("--until", moment)
-    site.restore("--until", moment, "--ks", "app")
+    advice = re.search(r"; (--ks app) can reach that time, and (.*?) without --until", site.refusal("--until", moment))
+    site.restore("--until", moment, *advice[1].split())
     assert site.contents() == expected
+    assert site.restore(*advice[2].split()).keyspaces.keys() == {"default"}
