@@ -29,11 +29,11 @@ from kvbus.client.default_options import DefaultOptions
 class AsyncDriver(DefaultOptions):
     """The part of ``AsyncClient`` below its basic calls. It leaves the connections to that class."""
 
+    _caller: Caller
     _loop: asyncio.AbstractEventLoop | None
     _process: int
-
-    def __init__(self, caller: Caller) -> None:
-        self._defaults, self._caller = caller.defaults, caller
+    _lock_refusal: str | None = None
+    """The reason why a client has no locks. A task can renew a lock in a simulated cluster too."""
 
     # Unlike the other methods, ``transact`` starts only when it is awaited. An early start would move ``fn`` from one
     # task to another, which breaks ``asyncio.timeout`` inside ``fn``.
@@ -167,9 +167,6 @@ class AsyncDriver(DefaultOptions):
 
     @abstractmethod
     async def close(self) -> None: ...
-
-    def _require_locks(self) -> None:
-        """Do nothing, because a task can renew a lock in a simulated cluster too."""
 
     def _perform_later(self, seconds: float, procedure: Procedure[None]) -> Callable[[], object]:
         """Start a procedure in the background after a delay, and return the function that prevents or stops it."""

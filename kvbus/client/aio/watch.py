@@ -1,15 +1,15 @@
 """The iterator that the asyncio client's ``watch`` and ``changes`` return."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import Callable
 from contextlib import suppress
-from types import TracebackType
-from typing import NoReturn, Self
+from typing import Self
 
+from kvbus.client.aio.base_changes import AsyncBaseChanges
 from kvbus.client.api.watch import Change, Watch
 
 
-class AsyncChanges[Event = Change](AsyncGenerator[Event]):
+class AsyncChanges[Event = Change](AsyncBaseChanges[Event]):
     """The changes of one watch or feed, which stops when you close this iterator or drop the last reference to it.
 
     The iterator is also an asynchronous context manager, which waits until the watch has started and closes it on exit.
@@ -27,40 +27,10 @@ class AsyncChanges[Event = Change](AsyncGenerator[Event]):
             self._start(self.state)
             self._is_submitted = True
 
-    async def asend(self, value: None, /) -> Event:
-        """Wait for the next change and return it, as ``anext`` does."""
-        watch = self.state
-        while (change := watch.pop_change()) is None:
-            if watch.is_over:
-                raise StopAsyncIteration
-            await self._wait_until(watch.is_readable)
-        return change
-
-    async def athrow(
-        self,
-        kind: type[BaseException] | BaseException,
-        error: BaseException | object = None,
-        traceback: TracebackType | None = None,
-        /,
-    ) -> NoReturn:
-        """Stop the watch and raise the exception, as an asynchronous generator does."""
-        self.state.close()
-        raise error if isinstance(error, BaseException) else kind
-
-    async def aclose(self) -> None:
-        """Stop the watch and end the iteration. Any task may call this method."""
-        self.state.close()
-
     async def __aenter__(self) -> Self:
         await self._wait_until(self.state.is_start_decided)
         self.state.raise_error()
         return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.state.close()
-
-    def __del__(self) -> None:
-        self.state.close()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         self.submit()

@@ -22,13 +22,14 @@ from kvbus.client.layers.queue import AsyncQueue
 from kvbus.client.layers.semaphore import AsyncSemaphore
 from kvbus.client.layers.stored_index import AsyncStoredIndex
 from kvbus.client.values.json_codec import JsonCodec
+from kvbus.errors import ConfigError
 
 
 class AsyncLayeredClient(AsyncOperations):
     """The base class of the clients, which adds the layers to the basic calls."""
 
     def __init__(self, caller: Caller) -> None:
-        super().__init__(caller)
+        self._defaults, self._caller = caller.defaults, caller
         self._collection_registry = Registry()
         self._recent_hello = RecentHello()
 
@@ -210,6 +211,10 @@ class AsyncLayeredClient(AsyncOperations):
         self._require_locks()
         settings = lock_settings(self._caller, name, value, ttl_ms, timeout_ms, keyspace)
         return AsyncSemaphore(self._caller, with_permits(settings, size), self._perform)
+
+    def _require_locks(self) -> None:
+        if self._lock_refusal is not None:
+            raise ConfigError(self._lock_refusal)
 
     def _new_timer(self) -> Timer:
         def pause(seconds: float) -> object:

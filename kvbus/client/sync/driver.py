@@ -30,14 +30,14 @@ from kvbus.client.sync.watch import Changes
 from kvbus.client.transport.simulation import BlockingSimulation
 from kvbus.errors import ClientError, ConfigError
 
+_NOT_SIMULATED = "a simulated Client has no {}; use AsyncClient, or run pytest with --kvbus-mode real"
+
 
 class Driver(DefaultOptions, ABC):
     """The part of the blocking clients below their basic calls. It leaves the connections to those classes."""
 
+    _caller: Caller
     _simulation: BlockingSimulation | None = None
-
-    def __init__(self, caller: Caller) -> None:
-        self._defaults, self._caller = caller.defaults, caller
 
     @overload
     def transact[T](
@@ -188,7 +188,9 @@ class Driver(DefaultOptions, ABC):
                 if change.key is not None:
                     print(change.key, change.values)
         """
-        self._require_real_cluster("watches")
+        if self._simulation is not None:
+            # A watch would block the test.
+            raise ConfigError(_NOT_SIMULATED.format("watches"))
         watch = Watch(
             self._defaults, prefix, keyspace, initial=initial, beat_s=beat_s, waits_for_cluster=wait_for_cluster
         )
@@ -258,15 +260,10 @@ class Driver(DefaultOptions, ABC):
         timer.start()
         return timer.cancel
 
-    def _require_locks(self) -> None:
-        self._require_real_cluster("locks")
-
-    def _require_real_cluster(self, feature: str) -> None:
-        """Refuse a lock, which needs a thread to renew it, or a watch, which would block the test."""
-        if self._simulation is not None:
-            raise ConfigError(
-                f"a simulated Client has no {feature}; use AsyncClient, or run pytest with --kvbus-mode real"
-            )
+    @property
+    def _lock_refusal(self) -> str | None:
+        """The reason why this client has no locks, or None. A lock needs a thread to renew it."""
+        return None if self._simulation is None else _NOT_SIMULATED.format("locks")
 
     def _perform[T](self, procedure: Procedure[T], result: object = None) -> T:
         """Carry out the remaining steps of a procedure. ``result`` is the result of its previous step."""
