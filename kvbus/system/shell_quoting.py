@@ -4,7 +4,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
-from shutil import which
 
 
 def shell_word(word: object) -> str:
@@ -19,6 +18,9 @@ def shell_word(word: object) -> str:
 
 def own_command() -> str:
     """Return the command that runs kvbus in the user's shell. It is a path if kvbus is not on the PATH."""
+    # Every client imports this module, and shutil loads the compression libraries.
+    from shutil import which
+
     if which("kvbus"):
         return "kvbus"
     command = Path(sys.executable).with_name("kvbus")

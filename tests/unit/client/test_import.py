@@ -38,5 +38,14 @@ def test_the_blocking_client_does_not_load_asyncio(statement: str) -> None:
     assert "asyncio" not in loaded_by(statement)
 
 
+@pytest.mark.parametrize("name", ["Client", "AsyncClient"])
+def test_client_import_loads_neither_the_topology_document_nor_shutil(name: str) -> None:
+    modules = loaded_by(f"from kvbus import {name}")
+    assert [module for module in modules if module.startswith("kvbus.core.topology.")] == [
+        "kvbus.core.topology.lineage"
+    ]
+    assert "shutil" not in modules
+
+
 def test_client_package_imports_its_dependencies_lazily() -> None:
     assert [module for module in loaded_by("import kvbus.client") if module in ("zmq", "mmh3", "cbor2")] == []
