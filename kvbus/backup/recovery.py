@@ -78,7 +78,7 @@ class Recovery:
         first_order = self.base.taken_at_ms - STEP_BACK_MS
         names = yield from blocking(lambda: sorted(name for name in archive.names() if name.order >= first_order))
         damaged: dict[ObjectName, CorruptBackup] = {}
-        objects = archive.read_all(names)
+        objects, has_last_object = archive.read_all(names), False
         for number in range(len(names)):
             if next_backup and fold.reached_ms >= until_ms and covers(fold.positions, next_backup[0].positions):
                 break
@@ -86,8 +86,8 @@ class Recovery:
             name, changes = yield from blocking(objects.__next__)
             if isinstance(changes, CorruptBackup):
                 damaged[name] = changes
-            else:
-                fold.add_object(changes, name.order, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS)
+            elif fold.add_object(changes, name.order, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS):
+                has_last_object |= name.to_ms == end_ms
         live_problem = ""
         if until_ms != END and fold.reached_ms < until_ms and self._has_history_of(target):
             live_problem = yield from self._read_live(fold, target.source, until_ms)
@@ -100,9 +100,9 @@ class Recovery:
                 "--until end, or a backup with --at"
             )
         damage = next((str(error) for name, error in damaged.items() if name.to_ms >= fold.reached_ms), "")
-        is_whole = fold.reached_ms >= end_ms and not (fold.has_gap or damage)
-        if not (is_whole if until_ms == END else fold.reached_ms >= until_ms):
-            has_gap = fold.has_gap or fold.reached_ms < end_ms
+        # An unavailable Raft group holds the archive's end back, so the fold may have ignored the others' last marks.
+        has_gap = fold.has_gap or not (has_last_object or fold.reached_ms >= end_ms)
+        if (has_gap or damage) if until_ms == END else fold.reached_ms < until_ms:
             problem = damage or ("the archive has a gap" if has_gap else "no later changes are archived")
             latest_ms = fold.reached_ms if fold.reached_ms >= self.base.ended_at_ms else 0
             wanted = "the end of the archive" if until_ms == END else utc_text(int(until_ms))

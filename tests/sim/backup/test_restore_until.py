@@ -5,7 +5,7 @@ from base64 import urlsafe_b64decode
 
 import pytest
 
-from kvbus.backup import procedure
+from kvbus.backup import archiver, procedure
 from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
 from kvbus.core.backup.marker import MARKER_KEY
@@ -233,6 +233,26 @@ def test_missing_or_damaged_object_is_refused(site, fault, message, until):
     output = site.refusal(*arguments)
     assert message in output
     assert site.state_at(latest_time(output)) == states[0]
+
+
+def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(site, monkeypatch):
+    def archive_groups(is_available):
+        def read_available(*arguments):
+            changes = yield from read_changes(*arguments)
+            return {group: each for group, each in changes.items() if is_available(group)}
+
+        monkeypatch.setattr(archiver, "read_changes", read_available)
+        site.archive()
+
+    read_changes, (lost, *_) = archiver.read_changes, site.manifests[-1].keyspaces["app"].cut.positions
+    site.archive()
+    site.client.put_many({f"{{{number}}}": "in every group" for number in range(20)})
+    archive_groups(lambda group: group == lost)
+    site.world.timeline.run(30)
+    archive_groups(lambda group: group != lost)
+    expected = site.contents()
+    site.replace_cluster()
+    assert site.state_at("end") == expected
 
 
 def test_earlier_backup_can_be_the_base(site):
