@@ -39,9 +39,9 @@ from random import Random
 from typing import NamedTuple, cast
 
 from kvbus.core.backup.advice import SALVAGE_ADVICE
+from kvbus.core.lineage import supersedes
 from kvbus.core.quorum import mask_of
 from kvbus.core.topology.document import FIRST_EPOCH, Document, decode_document
-from kvbus.core.topology.lineage import supersedes
 from kvbus.core.types import NodeIndex
 from kvbus.errors import BadRequest, ClientError, NoQuorum, PeerProtocolError, RequestTimeout
 

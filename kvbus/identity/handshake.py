@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from kvbus.core.lineage import TopologyVersion, supersedes, translate_id
 from kvbus.core.topology import Topology
 from kvbus.core.topology.document import FIRST_EPOCH
 from kvbus.core.topology.features import find_lack, find_outdated_version
 from kvbus.core.topology.file_keyspaces import find_conflict
-from kvbus.core.topology.lineage import TopologyVersion, supersedes, translate_id
 from kvbus.core.types import NodeIndex
 from kvbus.identity.rollback_detector import RollbackDetector
 from kvbus.ports.disk import NEW_CLUSTER_NAME

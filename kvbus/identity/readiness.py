@@ -36,7 +36,7 @@ class Readiness:
         links: The node's links.
         is_rebuilding: An earlier process began to rebuild the data directory and did not finish.
         is_copy: The data directory is a copy that no peer has accepted yet.
-        lineage: Returns the node's lineage (see :mod:`kvbus.core.topology.lineage`).
+        lineage: Returns the node's lineage (see :mod:`kvbus.core.lineage`).
     """
 
     def __init__(

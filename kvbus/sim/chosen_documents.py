@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
+from kvbus.core.lineage import TopologyVersion
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.lineage import TopologyVersion
 
 
 class ChosenDocuments:

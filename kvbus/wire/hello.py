@@ -62,7 +62,7 @@ class Hello:
     knows_incarnation: _Unsigned = 0
     """The highest incarnation that the sender has accepted under the receiver's name, or 0."""
     lineage: StrictStr = ""
-    """The sender's lineage (see :mod:`kvbus.core.topology.lineage`)."""
+    """The sender's lineage (see :mod:`kvbus.core.lineage`)."""
     is_unchanged: StrictBool = False
     """Whether the sender has the first topology document, and neither proposes nor has accepted another one."""
     adopting_starts: Annotated[tuple[_Unsigned, ...], FailFast()] = ()

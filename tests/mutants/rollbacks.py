@@ -2,7 +2,8 @@
 
 from kvbus.consensus.group import Group
 from kvbus.consensus.log import GroupLog
-from kvbus.core.topology import changes, lineage
+from kvbus.core import lineage
+from kvbus.core.topology import changes
 from kvbus.core.types import Position
 from kvbus.identity.handshake import INCARNATION_SECONDS, MAX_INCARNATIONS_AHEAD, Handshake
 from kvbus.identity.node_file import IdentityFile

@@ -7,7 +7,7 @@ from kvbus.client.api.options import NO_OPTIONS, RequestParams
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields, MalformedReply, Outcome
 from kvbus.core.keyspace import DEFAULT_KEYSPACE
-from kvbus.core.topology.lineage import TopologyVersion, supersedes
+from kvbus.core.lineage import TopologyVersion, supersedes
 from kvbus.errors import Unauthorized, UnknownOp
 
 _PARAMS = RequestParams(DEFAULT_KEYSPACE, 2000, NO_OPTIONS)

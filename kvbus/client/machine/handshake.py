@@ -13,8 +13,8 @@ from kvbus.client.api.requests import PROTOCOL_VERSION
 from kvbus.client.machine.batching import FRAME_KEYS
 from kvbus.client.machine.routing import RoutingTable
 from kvbus.client.replies import Fields
+from kvbus.core.lineage import translate_id
 from kvbus.core.operations import AWAIT_STOP
-from kvbus.core.topology.lineage import translate_id
 from kvbus.errors import Overloaded
 from kvbus.wire.cbor import dumps
 

@@ -1,6 +1,6 @@
 """Adoption, which turns restored or copied data directories into a cluster of their own.
 
-``kvbus adopt`` moves a directory into a new lineage (see :mod:`kvbus.core.topology.lineage`). The node then starts as
+``kvbus adopt`` moves a directory into a new lineage (see :mod:`kvbus.core.lineage`). The node then starts as
 a copy, takes the members' addresses from its file and serves no clients. When all members have met, they decide a
 topology document that raises the revisions and records the lineage, which completes the adoption.
 """
@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from kvbus.config.loader import NodeConfig
 from kvbus.config.overrides import as_recorded
+from kvbus.core.lineage import lineage_of, translate_id
 from kvbus.core.topology import Member
 from kvbus.core.topology.document import Document
-from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.errors import ConfigError
 from kvbus.identity.handshake import KnownPeer
 from kvbus.identity.node_file import IDENTITY_NAME, IdentityFile, NodeIdentity

@@ -41,9 +41,7 @@ def test_the_blocking_client_does_not_load_asyncio(statement: str) -> None:
 @pytest.mark.parametrize("name", ["Client", "AsyncClient"])
 def test_client_import_loads_neither_the_topology_document_nor_shutil(name: str) -> None:
     modules = loaded_by(f"from kvbus import {name}")
-    assert [module for module in modules if module.startswith("kvbus.core.topology.")] == [
-        "kvbus.core.topology.lineage"
-    ]
+    assert "kvbus.core.topology" not in modules
     assert "shutil" not in modules
 
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.lineage import lineage_of, translate_id
 from kvbus.core.topology.changes import add_member, force_remove_members
 from kvbus.core.topology.features import REQUIRED
-from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.core.types import Position
 from kvbus.identity.handshake import MAX_INCARNATIONS_AHEAD, Handshake, KnownPeer, Refusal
 from kvbus.identity.rollback_detector import RollbackDetector

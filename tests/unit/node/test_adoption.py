@@ -7,9 +7,9 @@ import pytest
 from kvbus.cluster.paxos import PaxosState
 from kvbus.config.loader import Listen, NodeConfig
 from kvbus.core.keyspace import Keyspace
+from kvbus.core.lineage import lineage_of, translate_id
 from kvbus.core.topology import Member
 from kvbus.core.topology.changes import add_member
-from kvbus.core.topology.lineage import lineage_of, translate_id
 from kvbus.errors import ConfigError
 from kvbus.node.backup.adoption import adopt_directory
 from kvbus.node.data_directory import DataDirectory, topology_of
