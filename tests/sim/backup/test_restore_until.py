@@ -4,10 +4,12 @@ import re
 from base64 import urlsafe_b64decode
 
 import pytest
+from typer.testing import CliRunner
 
 from kvbus.backup import archiver, procedure
 from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
+from kvbus.cli.main import app
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.errors import Unauthorized
 from kvbus.sim.clock import true_time_ms
@@ -233,6 +235,21 @@ def test_missing_or_damaged_object_is_refused(site, fault, message, until):
     output = site.refusal(*arguments)
     assert message in output
     assert site.state_at(latest_time(output)) == states[0]
+
+
+def test_verification_does_not_promise_a_period_with_a_damaged_object(site):
+    def verify():
+        return CliRunner().invoke(app, ["backups", str(site.folder), "--verify"]).stdout
+
+    site.archive()
+    assert re.search(r"app can be restored to any time from \S+ to \S+$", verify())
+    site.objects[-1].write_bytes(b"damaged")
+    assert "unless the restore needs a damaged or missing object" in verify()
+
+
+def test_refusal_of_the_present_state_names_the_keyspace_of_the_backup(site):
+    site.archive()
+    assert "changes of app are archived" in site.refusal("--ks", "app", "--into", "copy")
 
 
 def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(site, monkeypatch):
