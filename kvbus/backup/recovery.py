@@ -104,6 +104,10 @@ class Recovery:
         has_gap = fold.has_gap or not (has_last_object or fold.reached_ms >= end_ms)
         if (has_gap or damage) if until_ms == END else fold.reached_ms < until_ms:
             problem = damage or ("the archive has a gap" if has_gap else "no later changes are archived")
+            if not (damage or has_gap) and fold.reached_ms < end_ms:
+                problem = "a Raft group was unavailable at the end of the archive"
+                # The end of a cluster's own changes may include the mistake that the operator wants to undo.
+                problem += "" if is_own_cluster(self.base, self.survey) else ", so use --until end to get every change"
             latest_ms = fold.reached_ms if fold.reached_ms >= self.base.ended_at_ms else 0
             wanted = "the end of the archive" if until_ms == END else utc_text(int(until_ms))
             raise UnreachableTime(f"{target.source} cannot reach {wanted}: {problem}{live_problem}", latest_ms)

@@ -148,8 +148,19 @@ def test_backup_without_a_cut_names_the_earlier_one_that_the_own_history_continu
     back_up_without_a_cut(site, monkeypatch)
     site.client.put("{anna}", "later")
     moment = site.moment()
-    assert f"try --ks app --at {site.backup}," in site.refusal("--until", moment, "--ks", "app", "--into", "copy")
-    assert site.state_at(moment, "--at", site.backup) == site.contents()
+    command = ["--until", moment, "--ks", "app", "--into", "copy"]
+    site.restore(*command, *re.search(r"try (--ks app --at \S+),", site.refusal(*command))[1].split())
+    assert site.contents("copy") == site.contents()
+
+
+def test_earlier_backup_whose_archive_ends_before_the_newer_one_is_not_advised(site):
+    site.archive()
+    site.client.admin("keyspace", {"name": "app", "history_ms": 0})
+    site.world.timeline.run(5)
+    site.client.put("{anna}", "only in the newer backup")
+    site.back_up()
+    site.replace_cluster()
+    assert site.backup not in site.refusal("--until", "end", "--ks", "app")
 
 
 def test_backup_without_a_cut_is_restored_if_no_later_change_is_archived(site, monkeypatch):
@@ -269,6 +280,7 @@ def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(sit
     archive_groups(lambda group: group != lost)
     expected = site.contents()
     site.replace_cluster()
+    assert "use --until end" in site.refusal()
     assert site.state_at("end") == expected
 
 
