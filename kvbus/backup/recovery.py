@@ -106,8 +106,9 @@ class Recovery:
             problem = damage or ("the archive has a gap" if has_gap else "no later changes are archived")
             if not (damage or has_gap) and fold.reached_ms < end_ms:
                 problem = "a Raft group was unavailable at the end of the archive"
-                # The end of a cluster's own changes may include the mistake that the operator wants to undo.
-                problem += "" if is_own_cluster(self.base, self.survey) else ", so use --until end to get every change"
+                # Changes after an earlier time, or the cluster's own ones, may include a mistake that is to be undone.
+                if until_ms == end_ms and not is_own_cluster(self.base, self.survey):
+                    problem += f", so use --ks {target.source} --until end to get every change"
             latest_ms = fold.reached_ms if fold.reached_ms >= self.base.ended_at_ms else 0
             wanted = "the end of the archive" if until_ms == END else utc_text(int(until_ms))
             raise UnreachableTime(f"{target.source} cannot reach {wanted}: {problem}{live_problem}", latest_ms)

@@ -144,23 +144,20 @@ def test_backup_that_had_not_ended_by_the_time_is_not_advised(site, monkeypatch)
     assert f"backup {newer} ended after {too_early}; omit --at" in site.refusal("--at", newer, "--until", too_early)
 
 
-def test_backup_without_a_cut_names_the_earlier_one_that_the_own_history_continues(site, monkeypatch):
-    back_up_without_a_cut(site, monkeypatch)
-    site.client.put("{anna}", "later")
-    moment = site.moment()
-    command = ["--until", moment, "--ks", "app", "--into", "copy"]
-    site.restore(*command, *re.search(r"try (--ks app --at \S+),", site.refusal(*command))[1].split())
-    assert site.contents("copy") == site.contents()
+def test_advice_that_repeats_the_keyspace_can_be_added_to_a_command_with_into(site):
+    assert site.state_at(site.good_at, "--ks", "app") == GOOD
 
 
-def test_earlier_backup_whose_archive_ends_before_the_newer_one_is_not_advised(site):
+def test_no_refusal_leads_to_a_state_before_a_newer_backup_without_naming_that_backup(site):
     site.archive()
     site.client.admin("keyspace", {"name": "app", "history_ms": 0})
     site.world.timeline.run(5)
     site.client.put("{anna}", "only in the newer backup")
-    site.back_up()
+    newer, moment = site.back_up(), site.moment()
     site.replace_cluster()
-    assert site.backup not in site.refusal("--until", "end", "--ks", "app")
+    for until in (moment, "end"):
+        assert site.backup not in site.refusal("--until", until, "--ks", "app")
+    assert f"backup {newer} is more recent" in site.refusal("--until", moment, "--ks", "app", "--at", site.backup)
 
 
 def test_backup_without_a_cut_is_restored_if_no_later_change_is_archived(site, monkeypatch):
@@ -275,12 +272,14 @@ def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(sit
     read_changes, (lost, *_) = archiver.read_changes, site.manifests[-1].keyspaces["app"].cut.positions
     site.archive()
     site.client.put_many({f"{{{number}}}": "in every group" for number in range(20)})
+    before_the_end = site.moment()
     archive_groups(lambda group: group == lost)
     site.world.timeline.run(30)
     archive_groups(lambda group: group != lost)
     expected = site.contents()
     site.replace_cluster()
-    assert "use --until end" in site.refusal()
+    assert "--ks app --until end" in site.refusal()
+    assert "--until end" not in site.refusal("--until", before_the_end)
     assert site.state_at("end") == expected
 
 
