@@ -108,7 +108,7 @@ class Recovery:
                 problem = "a Raft group was unavailable at the end of the archive"
                 # Changes after an earlier time, or the cluster's own ones, may include a mistake that is to be undone.
                 if until_ms == end_ms and not is_own_cluster(self.base, self.survey):
-                    problem += f", so use --ks {target.source} --until end to get every change"
+                    problem += ", so use --until end to get every change"
             latest_ms = fold.reached_ms if fold.reached_ms >= self.base.ended_at_ms else 0
             wanted = "the end of the archive" if until_ms == END else utc_text(int(until_ms))
             raise UnreachableTime(f"{target.source} cannot reach {wanted}: {problem}{live_problem}", latest_ms)

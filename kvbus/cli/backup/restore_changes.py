@@ -41,17 +41,8 @@ async def add_changes(
         alone = "".join(f"--ks {each.source} " for each in targets if each.name not in times)
         rest = f", and {alone}--at {recovery.base.name} without --until restores the keyspaces that have no history"
         others = f"{' '.join(reached)} can reach that time{rest if alone else ''}; otherwise " if reached else ""
-        newer = _newer_backup(recovery, latest_ms, min(times.values()))
-        raise ConfigError(f"{problems}; nothing was restored; {others}the latest possible {latest}{newer}")
+        raise ConfigError(f"{problems}; nothing was restored; {others}the latest possible {latest}")
     return [*recovered.values()]
-
-
-def _newer_backup(recovery: Recovery, after_ms: int, until_ms: float) -> str:
-    """Return a clause that names the cluster's newest later backup between two times, or "" if there is none."""
-    base = recovery.base
-    own = (each for each in reversed(recovery.manifests) if not set(each.node_ids).isdisjoint(base.node_ids))
-    newer = next((each for each in own if each.follows(base) and after_ms < each.taken_at_ms < until_ms), None)
-    return "" if newer is None else f", but backup {newer.name} is more recent"
 
 
 def report_times(repository: Repository, manifest: Manifest, targets: Sequence[Target]) -> None:
