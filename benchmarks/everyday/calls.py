@@ -58,6 +58,7 @@ class Calls:
             "get one value by subscript": lambda: self._tagged[self._key()],
             "put 1,000 values and clear them": self._put_and_clear,
             "start a watch without initial values": self._start_watch,
+            "open a mirror": self._open_mirror,
             "asyncio: list one tenant": lambda: expect(run(self._list(self._tenant())), TENANT_KEYS),
             "asyncio: list all values": lambda: expect(run(self._list(())), total),
             "command: scan": lambda: self._export("scan"),
@@ -137,6 +138,10 @@ class Calls:
     def _start_watch(self) -> None:
         with self._tagged.watch(initial=False):
             pass
+
+    def _open_mirror(self) -> None:
+        with self._tagged.mirror() as mirror:
+            expect(mirror, len(self._data.keys))
 
     @cached_property
     def _async_client(self) -> AsyncClient:
