@@ -376,6 +376,20 @@ def test_consent_covers_the_recorded_directory_of_a_member_only_if_that_member_i
     assert sorted(consent.directory_ids) == ["d", "d0/0", "d1"]
 
 
+def test_member_that_starts_late_gets_the_whole_wait_to_learn_of_its_loss_from_the_newer_topology():
+    def is_complete_at(now):
+        monitor.poll(now)
+        return monitor.adopt(lambda document: document.next(), node.topology.state) is not None
+
+    node = Node(INTACT)
+    node.is_adopting, monitor = True, node.monitor
+    monitor.poll(0.0)
+    node.hear(1, INTACT)
+    assert not is_complete_at(10.0)
+    monitor.record_report(2, EPOCH - 1, DirectoryReport("d2", False, False, False, {}))
+    assert [is_complete_at(now) for now in (10.5, 14.5, 15.0)] == [False, False, True]
+
+
 def test_adoption_waits_for_the_reports_of_all_members():
     node = Node(INTACT)
     node.hear(1, INTACT)
