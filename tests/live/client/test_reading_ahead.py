@@ -9,13 +9,14 @@ from pydantic import AfterValidator
 
 from kvbus import Client
 from kvbus.client.sync import shared_polling
+from kvbus.core.operations import BULK_KEYS
 
 pytestmark = pytest.mark.tier("quick")
 
 COUNT, IN_SECOND_PAGE = 5200, 1500
 
 
-def listed(node, client, action):
+def listed(node, client, action, count=COUNT):
     """Return the values of a listing whose validator calls ``action`` while the third page is in flight."""
 
     def validate(number):
@@ -23,7 +24,7 @@ def listed(node, client, action):
             action()
         return number
 
-    for number in range(COUNT):
+    for number in range(count):
         node.store.put(b"d/%05d" % number, b"%d" % number, None)
     return [value for _, value in client.collection("d/", Annotated[int, AfterValidator(validate)]).items()]
 
@@ -60,6 +61,13 @@ def test_listing_fetches_a_page_again_if_an_interruption_has_replaced_the_connec
         assert listed(node, client, reconnect) == [*range(COUNT)]
 
 
-def test_listing_ends_with_an_error_if_its_client_is_closed_meanwhile(node):
+@pytest.mark.parametrize("awaits_third_page", [False, True])
+def test_listing_ends_with_an_error_if_its_client_is_closed_meanwhile(node, awaits_third_page):
+    def close():
+        if awaits_third_page:
+            client.get("k")
+        client.close()
+
+    # The third page may arrive before the client is closed, so only a fourth one is certain to be missing.
     with Client(node.address) as client, pytest.raises(RuntimeError, match="closed"):
-        listed(node, client, client.close)
+        listed(node, client, close, COUNT + BULK_KEYS)
