@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from kvbus.backup import archiver, procedure
 from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
+from kvbus.backup.recovery import archived_until_ms
 from kvbus.cli.main import app
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.errors import Unauthorized
@@ -260,7 +261,9 @@ def test_refusal_of_the_present_state_names_the_keyspace_of_the_backup(site):
     assert "changes of app are archived" in site.refusal("--ks", "app", "--into", "copy")
 
 
-def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(site, monkeypatch):
+def archive_with_an_unavailable_group(site, monkeypatch):
+    """End the archive with an object that lacks one Raft group, and return a time shortly before the archive's end."""
+
     def archive_groups(is_available):
         def read_available(*arguments):
             changes = yield from read_changes(*arguments)
@@ -276,11 +279,39 @@ def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(sit
     archive_groups(lambda group: group == lost)
     site.world.timeline.run(30)
     archive_groups(lambda group: group != lost)
+    return before_the_end
+
+
+def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(site, monkeypatch):
+    before_the_end = archive_with_an_unavailable_group(site, monkeypatch)
     expected = site.contents()
     site.replace_cluster()
     assert "use --until end" in site.refusal()
     assert "--until end" not in site.refusal("--until", before_the_end)
     assert site.state_at("end") == expected
+
+
+def test_own_cluster_is_not_advised_to_restore_the_changes_after_an_unavailable_group(site, monkeypatch):
+    archive_with_an_unavailable_group(site, monkeypatch)
+    end = utc_text(archived_until_ms(site.repository.store, site.manifests[-1], "app"))
+    site.client.admin("drop_keyspace", {"name": "app"})
+    output = site.refusal("--until", end, "--ks", "app")
+    assert "a Raft group was unavailable" in output
+    assert "--until end" not in output
+
+
+@pytest.mark.parametrize("precedes_the_time", [False, True])
+def test_refusal_names_a_backup_that_is_later_than_the_time_that_it_offers(site, precedes_the_time):
+    site.archive()
+    site.client.admin("keyspace", {"name": "app", "history_ms": 0})
+    site.world.timeline.run(5)
+    before = site.moment()
+    newer = site.back_up()
+    moment = site.moment() if precedes_the_time else before
+    site.replace_cluster()
+    output = site.refusal("--at", site.backup, "--until", moment, "--ks", "app")
+    assert f"from backup {site.backup}, the latest possible time is" in output
+    assert (f"backup {newer} is later" in output) == precedes_the_time
 
 
 def test_earlier_backup_can_be_the_base(site):
