@@ -4,7 +4,6 @@ from base64 import urlsafe_b64encode
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 
-from kvbus.backup.catalog import Catalog
 from kvbus.backup.change_table import ChangeTable
 from kvbus.backup.driver import Driver
 from kvbus.backup.manifest import Manifest
@@ -12,7 +11,6 @@ from kvbus.backup.recovery import Recovery, UnreachableTime, archived_until_ms
 from kvbus.backup.repository import Repository
 from kvbus.backup.targets import Target
 from kvbus.cli.backup.progress import reported_progress
-from kvbus.cli.backup.restore_point import latest_possible
 from kvbus.cli.output import print_stderr
 from kvbus.client.api.feed import encode_cursor
 from kvbus.core.history_positions import Anchor, position_of
@@ -23,12 +21,7 @@ from kvbus.system.time_text import local_text, utc_text
 
 
 async def add_changes(
-    driver: Driver,
-    recovery: Recovery,
-    catalog: Catalog,
-    targets: Sequence[Target],
-    times: Mapping[str, float],
-    tables: AsyncExitStack,
+    driver: Driver, recovery: Recovery, targets: Sequence[Target], times: Mapping[str, float], tables: AsyncExitStack
 ) -> list[Target]:
     """Return the targets with their changes up to ``times``. ``tables`` frees the temporary files."""
     recovered, unreachable, reached = {each.name: each for each in targets}, list[UnreachableTime](), list[str]()
@@ -43,12 +36,13 @@ async def add_changes(
                 reached.append(f"--ks {recovered[name].source}")
     if unreachable:
         latest_ms = min(each.latest_ms for each in unreachable)
-        latest = latest_possible(catalog, recovery.base, latest_ms, min(times.values()))
+        latest = f"time is --until {utc_text(latest_ms)}" if latest_ms else f"state is --at {recovery.base.name}"
         problems = "; ".join(map(str, unreachable))
         alone = "".join(f"--ks {each.source} " for each in targets if each.name not in times)
         rest = f", and {alone}--at {recovery.base.name} without --until restores the keyspaces that have no history"
         others = f"{' '.join(reached)} can reach that time{rest if alone else ''}; otherwise " if reached else ""
-        raise ConfigError(f"{problems}; nothing was restored; {others}{latest}")
+        advice = f"{others}from backup {recovery.base.name}, the latest possible {latest}"
+        raise ConfigError(f"{problems}; nothing was restored; {advice}")
     return [*recovered.values()]
 
 

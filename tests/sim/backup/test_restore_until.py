@@ -300,18 +300,13 @@ def test_own_cluster_is_not_advised_to_restore_the_changes_after_an_unavailable_
     assert "--until end" not in output
 
 
-@pytest.mark.parametrize("precedes_the_time", [False, True])
-def test_refusal_names_a_backup_that_is_later_than_the_time_that_it_offers(site, precedes_the_time):
+def test_refusal_names_the_backup_to_which_its_latest_time_applies(site):
     site.archive()
-    site.client.admin("keyspace", {"name": "app", "history_ms": 0})
-    site.world.timeline.run(5)
-    before = site.moment()
-    newer = site.back_up()
-    moment = site.moment() if precedes_the_time else before
+    site.back_up()
+    moment = site.moment()
     site.replace_cluster()
     output = site.refusal("--at", site.backup, "--until", moment, "--ks", "app")
     assert f"from backup {site.backup}, the latest possible time is" in output
-    assert (f"backup {newer} is later" in output) == precedes_the_time
 
 
 def test_earlier_backup_can_be_the_base(site):
