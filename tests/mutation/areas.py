@@ -38,7 +38,7 @@ AREAS = {
             "unit/cp",
             *_in("unit/core", "test_restored_keys test_transaction_order"),
             "conformance/test_modes.py",
-            *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans"),
+            *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans test_index_pacing"),
             *_in("sim/operations", "test_incr_ids test_touch test_transaction_conditions test_transactions test_ttl"),
             "sim/client/test_direct_gets.py",
         ),
@@ -137,8 +137,8 @@ AREAS = {
         tests=(
             *_in("sim/ap", "test_reads_of_lost_partitions test_quorums test_local_levels test_sloppy_quorum"),
             "sim/ap/test_tombstone_gc.py",
-            "sim/operations/test_typed_faults.py",
-            "sim/client/test_direct_gets.py",
+            *_in("sim/operations", "test_ordered_scans test_typed_faults"),
+            *_in("sim/client", "test_direct_gets test_long_listings"),
         ),
     ),
     "gateway": Area(
