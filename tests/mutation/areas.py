@@ -58,7 +58,11 @@ AREAS = {
     ),
     "archive": Area(
         files=(*_in("kvbus/backup", "archive archiver periods"), "modes/kvbus_modes/cp/change_export.py"),
-        tests=("unit/cli/test_archive_objects.py", "sim/backup/test_archiving.py"),
+        tests=(
+            *_in("unit/cli", "test_archive_objects test_archiver"),
+            "unit/cp/test_change_export.py",
+            "sim/backup/test_archiving.py",
+        ),
     ),
     "indexes": Area(
         files=(

@@ -1,12 +1,20 @@
-"""The objects of the archive of changes, and the cut of a manifest."""
+"""The objects of the archive of changes, the periods that they give, and the cut of a manifest."""
+
+from dataclasses import replace
+from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
-from kvbus.backup.archive import Archive, ChangeObject
+from kvbus.backup.archive import STEP_BACK_MS, Archive, ChangeObject
+from kvbus.backup.change_table import ChangeTable
+from kvbus.backup.fold import END, Fold
 from kvbus.backup.manifest import Cut, KeyspaceBackup, Manifest
+from kvbus.backup.periods import find_periods, prune_archives, verify_archives
 from kvbus.backup.repository import CorruptBackup
-from kvbus.backup.stores import DirectoryStore
+from kvbus.backup.stores import DirectoryStore, FileStore
 from kvbus.core.backup.changes import PUT, ChangePage, Position
+from kvbus.core.backup.selection import KeySelection
 
 
 def page(*indexes):
@@ -35,6 +43,26 @@ def test_object_is_listed_and_read_as_it_was_written(archive):
     name = archive.write(1001, 50, 1000, CHANGES)
     assert str(name).startswith("00000000001001-00000000000050-00000000001000-")
     assert list(archive.read_all(archive.names())) == [(name, CHANGES)]
+
+
+def test_object_is_durable_when_its_write_returns():
+    store = Mock(FileStore)
+    Archive(store, "history").write(1001, 50, 1000, CHANGES)
+    assert [(call[0], call.args[0]) for call in store.mock_calls] == [
+        ("write", "changes/history"),
+        ("sync", "changes/history"),
+    ]
+
+
+def test_object_of_a_later_format_is_refused():
+    with pytest.raises(ValueError, match="format 2, which needs a later version"):
+        ChangeObject.decode(CHANGES.encode().replace(b'"format":1', b'"format":2'))
+
+
+@pytest.mark.parametrize("data", [CHANGES.encode()[:-1], CHANGES.encode() + b"\0"], ids=["shorter", "longer"])
+def test_object_whose_pages_do_not_have_the_stated_sizes_is_refused(data):
+    with pytest.raises(ValueError, match="stated sizes"):
+        ChangeObject.decode(data)
 
 
 def test_damaged_and_missing_objects_are_named(archive, tmp_path):
@@ -71,12 +99,132 @@ def test_object_continues_only_a_position_that_it_contains(index, time_ms, expec
         pytest.param([(10, 20), (20, 30), (15, 25)], [(10, 30)], id="overlap"),
         pytest.param([(10, 20), (21, 30)], [(10, 20), (21, 30)], id="gap"),
         pytest.param([(10, 20), (20, 90_000), (30, 30), (30, 40)], [(10, 40)], id="time went back"),
+        pytest.param([(10, 20), (80_000, 90_000), (30, 30)], [(10, 20), (30, 30)], id="time went back into a gap"),
     ],
 )
 def test_names_give_the_spans(archive, times, expected):
     for order, (from_ms, to_ms) in enumerate(times):
         archive.write(order, from_ms, to_ms, CHANGES)
     assert archive.spans() == expected
+
+
+@pytest.mark.parametrize(("index", "continues_all"), [(2, True), (1, False), (10, False)], ids=["next", "gap", "older"])
+def test_fold_reports_whether_an_object_continues_every_group(index, continues_all):
+    before, after = CHANGES.before[0], CHANGES.after[0]
+    changes = replace(
+        CHANGES,
+        run_start={0: before, 4: before},
+        before={0: before, 4: before},
+        after={0: after, 4: after},
+        marks_ms={0: 1000, 4: 1000},
+        pages=[(group, page(9).encode()) for group in (0, 4)],
+    )
+    fold = Fold(Cut((7, 0), {**at(index), 4: before}), END, KeySelection(), Mock(ChangeTable))
+    assert fold.add_object(changes, 1001, 1000) is continues_all
+    assert fold.positions == {**at(9 if continues_all else index), 4: after}
+
+
+def at(index):
+    """Return the positions of a keyspace with one group, at a record of :func:`page`."""
+    return {0: Position(1, index, 100 * index)}
+
+
+class Location:
+    """A store with one backup, whose cut is at index 5 of the history in ``archive``."""
+
+    def __init__(self, folder, taken_at_ms=500, ended_at_ms=550):
+        cut, self.store = Cut((7, 0), at(5)), DirectoryStore(folder)
+        backup = KeyspaceBackup(mode="cp", settings={}, max_rev=5, is_degraded=False, cut=cut, objects=[])
+        times = {"taken_at_ms": taken_at_ms, "ended_at_ms": ended_at_ms}
+        self.manifests = [Manifest(cluster="c", is_point_in_time=True, keyspaces={"app": backup}, **times)]
+        self.archive = Archive(self.store, cut.history)
+
+    def write_run(self, *steps):
+        """Write a run with one object between each two steps, and return the names. A step is an index and a mark."""
+        (start, start_ms), names = steps[0], []
+        for (before, from_ms), (after, to_ms) in pairwise(steps):
+            changes = replace(
+                CHANGES,
+                run_start=at(start),
+                run_start_ms=start_ms,
+                before=at(before),
+                after=at(after),
+                marks_ms={0: to_ms},
+                pages=[(0, page(after).encode())],
+            )
+            names.append(self.archive.write(to_ms, from_ms, to_ms, changes))
+        return names
+
+    def damage(self, name):
+        self.store.write(self.archive.folder, str(name), b"damaged")
+
+    def problems(self):
+        return [problem for _, problem in verify_archives(self.store, self.manifests, lambda done, total: None)]
+
+
+@pytest.mark.parametrize(
+    ("ended_at_ms", "from_ms", "to_ms", "is_period"),
+    [
+        pytest.param(60_000, 1000 + STEP_BACK_MS, 90_000, True, id="begins with the backup"),
+        pytest.param(60_000, 1001 + STEP_BACK_MS, 90_000, False, id="begins during the backup"),
+        pytest.param(60_000, 60_000, 90_000, True, id="begins at the cut of a long backup"),
+        pytest.param(2000, 2001, 90_000, False, id="begins just after a short backup"),
+        pytest.param(60_000, 500, 59_000, False, id="ends during the backup"),
+        pytest.param(60_000, 500, 60_000, False, id="ends with the backup"),
+    ],
+)
+def test_span_is_a_period_only_if_it_leads_from_the_cut_beyond_the_backup(
+    tmp_path, ended_at_ms, from_ms, to_ms, is_period
+):
+    location = Location(tmp_path, 1000, ended_at_ms)
+    location.write_run((5, from_ms), (6, to_ms))
+    assert find_periods(location.store, location.manifests) == ([("app", ended_at_ms, to_ms)] if is_period else [])
+
+
+def test_verification_finds_a_gap_in_a_run_that_begins_at_the_backup(tmp_path):
+    location = Location(tmp_path)
+    _, middle, _ = location.write_run((5, 550), (6, 650), (7, 750), (8, 850))
+    assert location.problems() == []
+    location.archive.delete(middle)
+    (problem,) = location.problems()
+    assert "lacks changes of app after" in problem
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param([(6, 540), (7, 750)], id="begins after the cut"),
+        pytest.param([(3, 350), (4, 750)], id="ends before the cut"),
+        pytest.param([(4, 600), (7, 750)], id="follows a rollback"),
+    ],
+)
+def test_verification_finds_no_gap_in_a_run_that_does_not_contain_the_backup(tmp_path, steps):
+    location = Location(tmp_path)
+    location.write_run(*steps)
+    assert location.problems() == []
+
+
+@pytest.mark.parametrize(("to_ms", "count"), [(499, 0), (500, 1)])
+def test_verification_reports_a_damaged_object_unless_it_ends_before_all_backups(tmp_path, to_ms, count):
+    location = Location(tmp_path)
+    location.damage(*location.write_run((3, 350), (4, to_ms)))
+    assert len(location.problems()) == count
+
+
+def test_retention_deletes_a_damaged_object_only_if_it_ends_before_all_backups(tmp_path):
+    location = Location(tmp_path)
+    names = location.write_run((3, 350), (4, 499), (5, 500), (6, 650))
+    for name in names:
+        location.damage(name)
+    prune_archives(location.store, location.manifests, [], 1000)
+    assert sorted(location.archive.names()) == names[1:]
+
+
+def test_retention_passes_the_empty_folder_of_a_deleted_history(tmp_path):
+    location = Location(tmp_path)
+    location.archive.delete(*location.write_run((5, 550), (6, 650)))
+    prune_archives(location.store, [], [], 1000)
+    assert [*location.archive.names()] == []
 
 
 def test_manifest_keeps_its_end_and_its_cuts():

@@ -5,12 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
-from kvbus.core.history import HistoryPage
+from kvbus.core.backup.changes import Position
+from kvbus.core.history import RECOVERY, HistoryPage
 from kvbus.core.history_positions import is_anchored
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
 from kvbus_modes.cp.raft import history_retention
-from kvbus_modes.cp.raft.entries import Change, at_change_time
+from kvbus_modes.cp.raft.entries import Change, at_change_time, decode
 from kvbus_modes.cp.raft.history import Histories, Marker, _check_position
 from kvbus_modes.cp.raft.history_retention import HistoryRetention
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
@@ -134,6 +135,12 @@ def test_record_has_the_latest_possible_time_if_every_replica_records_that(is_su
     leader.apply()
     leader.histories.read(KEYSPACE, {GROUP: position}, b"", page)
     assert (page.values, page.times_ms) == ([b"value", None], [leader.wall_ms + error_ms] * 2)
+
+
+def test_entry_gets_no_change_time_while_a_member_without_histories_can_connect():
+    leader, entry = Leader(), Change([HEAD + b"key"], [b"value"], [None], NOW_MS).encode()
+    leader.context.upper_bound_ms, leader.context.topology.state.features = lambda time_ms: time_ms + 5000, ()
+    assert leader.histories.stamp([entry], NOW_MS) == [entry]
 
 
 def test_expected_revision_is_not_taken_for_a_change_time():
@@ -298,6 +305,70 @@ def test_replica_that_is_behind_a_position_returns_it_unchanged():
     position, leader = with_writes(1, 1).read()[1], with_writes(1)
     leader.put(HEAD + b"unapplied")
     assert leader.read(position) == ([], position)
+
+
+def enable_recovery(leader):
+    leader.context.topology.state.features += (RECOVERY,)
+    assert leader.maintain() == 1
+    leader.apply()
+    return leader
+
+
+def recorded(leader, *changes):
+    """Apply one entry for each change, and return the changes of all records."""
+    for change in changes:
+        leader.replica.propose(change._replace(time_ms=leader.wall_ms).encode())
+    leader.apply()
+    marker_key, _ = leader.histories.markers(leader.group)
+    return [decode(record.entry) for record in leader.histories.records(marker_key, 0)]
+
+
+@pytest.mark.parametrize(("can_recover", "expiries"), [(False, [()]), (True, [(2 * NOW_MS, 0), (3 * NOW_MS,)])])
+def test_records_have_touches_and_expiry_times_only_after_the_marker_says_so(can_recover, expiries):
+    leader = enable_recovery(recording()) if can_recover else recording()
+    # The write to the other keyspace keeps the entry from being recorded as it is.
+    keys = [HEAD + b"expiring", HEAD + b"lasting", OTHER.engine_head(GROUP) + b"foreign"]
+    puts = Change(keys, [b"value"] * 3, [None] * 3, expires_at_ms=2 * NOW_MS, expiries=[2 * NOW_MS, 0, 0])
+    touch = Change(keys[:1], [None], [None], expires_at_ms=3 * NOW_MS, is_touch=True)
+    assert [each.expiries for each in recorded(leader, puts, touch)] == expiries
+
+
+def test_deletion_of_an_absent_key_is_not_recorded_as_a_touch():
+    leader = enable_recovery(with_writes(1))
+    deletion = Change([HEAD + b"key"], [None], [None])
+    assert [each.values for each in recorded(leader, deletion, deletion)] == [[b"value"], [None]]
+
+
+def set_retention(leader, history_ms):
+    leader.context.keyspaces = {"default": Keyspace(name="default", mode="cp", history_ms=history_ms)}
+    assert leader.maintain() == 1
+    leader.apply()
+
+
+def test_only_a_running_history_with_expiry_times_has_a_recovery_position():
+    def position():
+        return leader.histories.recovery_position(KEYSPACE, GROUP)
+
+    leader = Leader()
+    assert position() is None
+    set_retention(leader, KEEP_MS)
+    assert position() is None
+    enable_recovery(leader)
+    assert position() == (leader.marker().started_ms, 0, 0)
+    set_retention(leader, 0)
+    assert position() is None
+
+
+@pytest.mark.parametrize(
+    "retentions_ms", [(), (KEEP_MS, 0), (KEEP_MS, 0, KEEP_MS)], ids=["absent", "ended", "restarted"]
+)
+def test_recovery_position_is_lost_unless_its_history_is_still_running(retentions_ms):
+    leader, position = Leader(), Position(recording().marker().started_ms, 0, 0)
+    for history_ms in retentions_ms:
+        set_retention(leader, history_ms)
+    with pytest.raises(HistoryLost) as raised:
+        leader.histories.recovery_records(KEYSPACE, GROUP, position)
+    assert raised.value.details["cause"] == "restarted"
 
 
 STARTED, ENDED = Marker(started_ms=7, floor=5), Marker(floor=5)
