@@ -73,6 +73,7 @@ AREAS = {
         ),
         tests=(
             "unit/core/test_index_encoding.py",
+            *_in("unit/cp", "test_index_maintenance test_index_reads"),
             *_in("sim/cp", "test_index_queries test_index_faults"),
             "sim/keyspaces/test_indexes_with_other_features.py",
         ),

@@ -11,8 +11,11 @@ from pydantic_core import to_json
 
 from kvbus import BadRequest
 from kvbus.client.collection.keys import KeyFormat
+from kvbus.cluster.index_changes import with_index_changes
 from kvbus.core.indexes.definition import Definition, Field, Level, definition_of
 from kvbus.core.indexes.encoding import INVALID, KINDS, MISFIT, NULL, VALUE, parse
+from kvbus.core.indexes.query import IndexQuery, position_range
+from kvbus.core.keyspace import Keyspace
 from kvbus_modes.cp.indexes.records import Index, contents, encode_marker, index_head, marker_key
 from kvbus_modes.cp.raft.entries import make_record
 
@@ -29,6 +32,7 @@ GOLDEN = [
     ("number", "-0.05", "03028000caff"),
     ("number", "5e-324", "03047ebd3500"),
     ("number", "1" + "0" * 5000, "030493893100"),
+    ("number", "1" * 128, f"03048080{'31' * 128}00"),
     ("number", "-Infinity", "0301"),
     ("number", '"Infinity"', "0305"),
     ("time", '"0001-01-01"', "03000000141dd76000"),
@@ -145,6 +149,11 @@ def test_nesting_has_a_fixed_limit(levels, is_valid):
     assert parse(b"[%b[]]" % (b"[{}]," * 100)) is not INVALID
 
 
+@pytest.mark.parametrize(("levels", "is_valid"), [(64, True), (65, False)])
+def test_nesting_of_objects_has_the_same_limit(levels, is_valid):
+    assert (parse(b'{"a":' * levels + b"1" + b"}" * levels) is not INVALID) == is_valid
+
+
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
@@ -163,6 +172,17 @@ def test_each_level_has_its_names_and_its_default(value, expected):
     definition = Definition("k", [Field("number", (Level(("home",), "10"), Level(("zipCode", "zip"))))])
     position, record = entry(definition, value)
     assert (position, record[-1]) == (encoded("number", expected) + b"\0", expected == "missing")
+
+
+def test_definition_without_a_default_can_be_read_back():
+    definition = Definition("k", [Field("number", (Level(("rank",)),))])
+    assert definition_of(definition.text).fields == definition.fields
+
+
+def test_hash_tag_covers_a_key_of_a_collection_and_no_foreign_key():
+    definition = Definition("t/{", [Field.plain("text:a")], hash_tag=True)
+    assert definition.covers(KeyFormat("t/", hash_tag=True).encode(("a", 1)).removeprefix(definition.prefix))
+    assert not definition.covers(b"a}/archive")
 
 
 PARTS = st.text(max_size=3) | st.integers(-(10**20) + 1, 10**20 - 1) | st.uuids()
@@ -194,7 +214,10 @@ def test_hash_tag_covers_exactly_the_keys_of_a_collection(key, data):
         ({"fields": []}, "1 to 4 fields"),
         ({"fields": ["text:a"] * 5}, "1 to 4 fields"),
         ({"fields": ["status"]}, "choose one of: text, number, time, bool"),
+        ({"fields": [None]}, "expected a JSON object"),
         ({"fields": ["text:a..b"]}, "a path of names"),
+        ({"fields": [{"kind": "text", "path": []}]}, "a path of names"),
+        ({"fields": [{"kind": "text", "path": [{"names": []}]}]}, "a path of names"),
         ({"fields": [{"kind": "text", "path": [{"names": ["a"], "default": "open"}]}]}, "text that contains JSON"),
         ({"fields": ["text:" + "a" * 4096]}, "may have 4096 bytes"),
         ({"fields": ["text:" + "a" * 100_000]}, "may have 4096 bytes"),
@@ -204,3 +227,27 @@ def test_hash_tag_covers_exactly_the_keys_of_a_collection(key, data):
 def test_invalid_definition_is_refused(members, message):
     with pytest.raises(BadRequest, match=message):
         definition_of(json.dumps({"prefix": "t/", "fields": ["text:a"], **members}))
+
+
+@pytest.mark.parametrize("field", ["add_index", "drop_index"])
+def test_change_of_the_indexes_that_is_no_text_is_refused(field):
+    with pytest.raises(BadRequest, match="add_index must be a definition as text"):
+        with_index_changes(Keyspace(name="default", mode="cp"), (), {field: 1}, partitions=4)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "bounds"), [(b"t/{", {"start": b'"a"'}), (b"t/{", {"end": b'"a"'}), (b"u/{1}", {}), (b"1}", {})], ids=str
+)
+def test_query_of_an_index_per_tag_needs_a_tag_under_its_prefix(prefix, bounds):
+    definition = Definition("t/{", [Field.plain("text:a")], per_tag=True)
+    with pytest.raises(BadRequest, match=r"needs the prefix t/\{TAG\}"):
+        position_range(definition, prefix, IndexQuery(definition.id, **bounds))
+
+
+@pytest.mark.parametrize(
+    ("kind", "bound"), [("text", f'"{"a" * 256}"'), ("number", "1" + "0" * 300)], ids=["text", "number"]
+)
+def test_long_bound_is_accepted_if_its_order_is_exact(kind, bound):
+    definition = Definition("t/", [Field.plain(f"{kind}:a")])
+    low, _ = position_range(definition, b"t/", IndexQuery(definition.id, start=bound.encode()))
+    assert low == encoded(kind, bound)
