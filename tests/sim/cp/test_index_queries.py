@@ -218,7 +218,7 @@ def test_index_of_a_collection_omits_foreign_keys(cluster):
     client.put("t/{a}/before", ticket(1))
     collection.put(("a", 1), {"rank": 1})
     build_index(cluster, definition)
-    client.put("t/{a}/after", ticket(1))
+    client.put_many({"t/{a}/after": ticket(1), "t/{a}/last": ticket(1)})
     collection.put(("a", 2), {"rank": 1})
     assert [page.counted for page in pages(client, definition, count=True)] == [2]
 
