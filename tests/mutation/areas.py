@@ -38,7 +38,7 @@ AREAS = {
             "unit/cp",
             *_in("unit/core", "test_restored_keys test_transaction_order"),
             "conformance/test_modes.py",
-            *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans test_index_pacing"),
+            *_in("sim/cp", "test_cp test_cp_expiry test_cp_fast_paths test_cp_scans"),
             *_in("sim/operations", "test_incr_ids test_touch test_transaction_conditions test_transactions test_ttl"),
             "sim/client/test_direct_gets.py",
         ),

@@ -310,3 +310,12 @@ def test_invalid_fields_are_refused(fields, message):
         request.params = request.params._replace(options=tuple({"prefix": b"", **fields}.items()))
         with pytest.raises(BadRequest, match=message):
             client._one(request)
+
+
+@MODES
+def test_only_a_bulk_page_has_flat_values(mode, pages):
+    with simulated(mode) as cluster:
+        client = cluster.client("n1")
+        client.put("k", "v")
+        assert [entry.value for entry in client.scan(with_values=True, page_keys=5)] == [b"v"]
+    assert [page["values"] for page in pages if page["keys"]] == [[[b"v"]]]
