@@ -60,7 +60,7 @@ AREAS = {
         files=(*_in("kvbus/backup", "archive archiver periods"), "modes/kvbus_modes/cp/change_export.py"),
         tests=(
             *_in("unit/cli", "test_archive_objects test_archiver"),
-            "unit/cp/test_change_export.py",
+            "unit/cp/test_history.py",
             "sim/backup/test_archiving.py",
         ),
     ),

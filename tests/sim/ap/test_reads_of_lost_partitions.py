@@ -9,6 +9,7 @@ from kvbus.backup import page_writer
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.losses import Losses
 from kvbus.errors import NoQuorum
+from kvbus.ports.mode import DataState
 from kvbus.sim.disk import MemoryDisk
 from tests.sim.support import watchers
 from tests.sim.support.node_requests import ask, order
@@ -125,16 +126,22 @@ def test_only_the_strict_requests_to_a_lost_partition_are_refused(settings, opti
         assert [isinstance(each, NoQuorum) for each in replies] == [False, True]
 
 
-def test_emptied_owners_are_ready_but_answer_no_reads_before_their_loss_is_on_record():
+def with_unrecorded_loss(owners):
+    """Return a cluster whose emptied ``owners`` have rebuilt each other. Their loss cannot be recorded without n5."""
     world = filled_world()
     # This change registers the voters, so that the record needs a majority of their original directories.
     order(world, "n1", "keyspace", name="other", mode="ap")
     world.timeline.run(3)
     world.kill("n5")
     world.skip_directory_wait()
-    for name in (owners := ("n1", "n2", "n3")):
+    for name in owners:
         world.roll_back(name, MemoryDisk())
     world.timeline.run(10)
+    return world
+
+
+def test_emptied_owners_are_ready_but_answer_no_reads_before_their_loss_is_on_record():
+    world = with_unrecorded_loss(owners := ("n1", "n2", "n3"))
     nodes = [world.processes[name].node for name in owners]
     assert [(node.is_ready(), node.stats()["ap_awaits_loss_record"]) for node in nodes] == [(True, 1)] * 3
     lost = next(key for key in KEYS if {*world.owners("default", key)} == {*owners})
@@ -144,6 +151,18 @@ def test_emptied_owners_are_ready_but_answer_no_reads_before_their_loss_is_on_re
     world.timeline.run(5)
     assert world.client("n4").get(lost).degraded
     assert not any(node.stats()["ap_awaits_loss_record"] for node in nodes)
+
+
+def test_owner_whose_rebuild_begins_again_lacks_more_than_the_record_of_its_loss():
+    world = with_unrecorded_loss(("n1", "n2", "n3"))
+    mode = world.processes["n1"].node.modes["ap"]
+    assert mode.data_state() is DataState.CURRENT
+    world.kill("n2")
+    world.kill("n3")
+    # A rollback that is detected late has this effect.
+    mode._anti_entropy.restart_rebuild()
+    world.timeline.run(2)
+    assert mode.data_state() is DataState.REBUILDING
 
 
 def test_restore_of_missing_keys_names_the_command_that_it_waits_for(monkeypatch):

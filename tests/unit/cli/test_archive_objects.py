@@ -1,8 +1,8 @@
 """The objects of the archive of changes, the periods that they give, and the cut of a manifest."""
 
+from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
-from unittest.mock import Mock
 
 import pytest
 
@@ -12,7 +12,7 @@ from kvbus.backup.fold import END, Fold
 from kvbus.backup.manifest import Cut, KeyspaceBackup, Manifest
 from kvbus.backup.periods import find_periods, prune_archives, verify_archives
 from kvbus.backup.repository import CorruptBackup
-from kvbus.backup.stores import DirectoryStore, FileStore
+from kvbus.backup.stores import DirectoryStore
 from kvbus.core.backup.changes import PUT, ChangePage, Position
 from kvbus.core.backup.selection import KeySelection
 
@@ -45,13 +45,14 @@ def test_object_is_listed_and_read_as_it_was_written(archive):
     assert list(archive.read_all(archive.names())) == [(name, CHANGES)]
 
 
-def test_object_is_durable_when_its_write_returns():
-    store = Mock(FileStore)
-    Archive(store, "history").write(1001, 50, 1000, CHANGES)
-    assert [(call[0], call.args[0]) for call in store.mock_calls] == [
-        ("write", "changes/history"),
-        ("sync", "changes/history"),
-    ]
+def test_object_is_durable_when_its_write_returns(tmp_path):
+    class SyncingStore(DirectoryStore):
+        def sync(self, folder):
+            durable.extend(name for name, _ in self.files(folder))
+
+    durable = []
+    name = Archive(SyncingStore(tmp_path), "history").write(1001, 50, 1000, CHANGES)
+    assert durable == [str(name)]
 
 
 def test_object_of_a_later_format_is_refused():
@@ -119,8 +120,9 @@ def test_fold_reports_whether_an_object_continues_every_group(index, continues_a
         marks_ms={0: 1000, 4: 1000},
         pages=[(group, page(9).encode()) for group in (0, 4)],
     )
-    fold = Fold(Cut((7, 0), {**at(index), 4: before}), END, KeySelection(), Mock(ChangeTable))
-    assert fold.add_object(changes, 1001, 1000) is continues_all
+    with closing(ChangeTable()) as table:
+        fold = Fold(Cut((7, 0), {**at(index), 4: before}), END, KeySelection(), table)
+        assert fold.add_object(changes, 1001, 1000) is continues_all
     assert fold.positions == {**at(9 if continues_all else index), 4: after}
 
 
@@ -223,8 +225,10 @@ def test_retention_deletes_a_damaged_object_only_if_it_ends_before_all_backups(t
 def test_retention_passes_the_empty_folder_of_a_deleted_history(tmp_path):
     location = Location(tmp_path)
     location.archive.delete(*location.write_run((5, 550), (6, 650)))
-    prune_archives(location.store, [], [], 1000)
-    assert [*location.archive.names()] == []
+    obsolete = Archive(location.store, "other")
+    obsolete.write(1001, 50, 1000, CHANGES)
+    prune_archives(location.store, [], [], 10**12)
+    assert [*obsolete.names()] == []
 
 
 def test_manifest_keeps_its_end_and_its_cuts():

@@ -5,11 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
-from kvbus.core.backup.changes import Position
+from kvbus.core.backup.changes import ExportedChanges, Position
 from kvbus.core.history import RECOVERY, HistoryPage
 from kvbus.core.history_positions import is_anchored
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
+from kvbus_modes.cp.change_export import ChangeExport
 from kvbus_modes.cp.raft import history_retention
 from kvbus_modes.cp.raft.entries import Change, at_change_time, decode
 from kvbus_modes.cp.raft.history import Histories, Marker, _check_position
@@ -369,6 +370,35 @@ def test_recovery_position_is_lost_unless_its_history_is_still_running(retention
     with pytest.raises(HistoryLost) as raised:
         leader.histories.recovery_records(KEYSPACE, GROUP, position)
     assert raised.value.details["cause"] == "restarted"
+
+
+def exported(leader, after, read_result=(0, []), on_corrupt=pytest.fail):
+    """Return the export of the leader's group, if its linearizable read has ``read_result``."""
+    dispatcher = SimpleNamespace(begin=lambda read, confirmed, now, out, **_: confirmed([read_result], 1, now, out))
+    results = []
+    export = ChangeExport(leader.histories, KEYSPACE, after, on_corrupt, lambda result, _: results.append(result))
+    export.start(dispatcher, [GROUP], 0.0, None)
+    (result,) = results
+    return result
+
+
+def test_group_is_exported_only_if_its_history_can_serve_a_recovery_and_its_linearizable_read_succeeds():
+    leader = recording()
+    assert exported(leader, {}) == []
+    enable_recovery(leader)
+    assert exported(leader, {}) == [ExportedChanges(GROUP, Position(leader.marker().started_ms, 0, 0), False, b"")]
+    assert exported(leader, {}, NoQuorum("no majority has answered")) == []
+
+
+def test_group_with_a_corrupt_history_is_reported_and_not_exported(monkeypatch):
+    def fail(*_):
+        raise CorruptionError("a block is corrupt", "table", 0)
+
+    leader, corrupt = recording(), []
+    after = {GROUP: Position(leader.marker().started_ms, 0, 0)}
+    monkeypatch.setattr(leader.histories, "recovery_records", fail)
+    assert exported(leader, after, on_corrupt=lambda groups, *_: corrupt.extend(groups)) == []
+    assert corrupt == [GROUP]
 
 
 STARTED, ENDED = Marker(started_ms=7, floor=5), Marker(floor=5)
