@@ -386,7 +386,8 @@ def test_group_is_exported_only_if_its_history_can_serve_a_recovery_and_its_line
     leader = recording()
     assert exported(leader, {}) == []
     enable_recovery(leader)
-    assert exported(leader, {}) == [ExportedChanges(GROUP, Position(leader.marker().started_ms, 0, 0), False, b"")]
+    position = Position(leader.marker().started_ms, 0, 0)
+    assert exported(leader, {}) == exported(leader, {GROUP: position}) == [ExportedChanges(GROUP, position, False, b"")]
     assert exported(leader, {}, NoQuorum("no majority has answered")) == []
 
 
