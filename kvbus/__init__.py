@@ -84,7 +84,7 @@ if TYPE_CHECKING:
     )
     from kvbus.local.store import LocalStore
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 __all__ = [
     "AsyncClient",
