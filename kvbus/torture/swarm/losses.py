@@ -149,6 +149,15 @@ class Losses:
                 if process in restarted and any(each.assembly.handshake.needs_rebuild(hello) for each in restarted):
                     self._lost_in.setdefault(process.index, before[process])
 
+    def record_failing_disk(self, name: str) -> None:
+        """Allow one rebuild of a new node whose disk fails before it has stored its first welcome.
+
+        The node uses its links although that write is lost, so its next start looks like one from an earlier image.
+        """
+        process = self._world.processes[name]
+        if process.is_up and not process.directory.identity.joined:
+            self.allow_rebuild(name)
+
     def _record_power_failures_and_rebuilds(self) -> None:
         self._unrepaired_cuts = {name: at for name, at in self._unrepaired_cuts.items() if not self.have_caught_up(at)}
         for name, process in self._world.processes.items():

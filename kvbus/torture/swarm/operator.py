@@ -130,6 +130,8 @@ class Operator:
             self._defer(partial(next, clone.steps(), True))
         elif name not in self._truncating:
             self.injector.apply(fault)
+            if kind == "fail_fsync":
+                self.losses.record_failing_disk(name)
 
     def end_faults(self) -> None:
         """Correct all wall clocks, and heal the cluster."""
