@@ -36,7 +36,9 @@ def open_both():
 database, store, client = open_both()
 while command := sys.stdin.readline():
     if command == "recreate\\n":
-        client.close(), shutil.rmtree(path), shutil.rmtree(twin)
+        client.close(), shutil.rmtree(twin)
+        while os.path.exists(path):
+            shutil.rmtree(path, ignore_errors=True)
         database, store, client = open_both()
     elif command == "pickle\\n":
         pickle.loads(pickle.dumps(store)).close()
@@ -146,8 +148,9 @@ class Life:
         # Like SQLite's, the files of a store must not be deleted or copied while they are being written.
         self.wait_until_idle(place)
         for folder in self.twins(place):
-            if folder.exists():
-                shutil.rmtree(folder)
+            # A running node can create a file in a directory that rmtree has just emptied.
+            while folder.exists():
+                shutil.rmtree(folder, ignore_errors=True)
         self.stranded += self.users.get(place, [])
         self.users[place] = []
 
