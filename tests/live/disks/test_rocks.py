@@ -82,6 +82,8 @@ os.truncate(place + "/ballast", 0)
 give_up = monotonic() + 60
 while engine.stats()["read_only"]:
     assert monotonic() < give_up
+    # On a node, this periodic job measures the free space.
+    engine.compact_due()
     engine.commit()
     sleep(0.05)
 put(engine, refused)
