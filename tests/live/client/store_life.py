@@ -37,8 +37,9 @@ database, store, client = open_both()
 while command := sys.stdin.readline():
     if command == "recreate\\n":
         client.close(), shutil.rmtree(twin)
-        while os.path.exists(path):
-            shutil.rmtree(path, ignore_errors=True)
+        shutil.rmtree(path, ignore_errors=True)
+        if os.path.exists(path):
+            shutil.rmtree(path)
         database, store, client = open_both()
     elif command == "pickle\\n":
         pickle.loads(pickle.dumps(store)).close()
@@ -149,8 +150,9 @@ class Life:
         self.wait_until_idle(place)
         for folder in self.twins(place):
             # A running node can create a file in a directory that rmtree has just emptied.
-            while folder.exists():
-                shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(folder, ignore_errors=True)
+            if folder.exists():
+                shutil.rmtree(folder)
         self.stranded += self.users.get(place, [])
         self.users[place] = []
 
