@@ -57,3 +57,19 @@ def test_only_a_restarted_peer_that_has_met_the_node_excuses_a_rebuild(restarted
     restart(world, "n4")
     world.timeline.run(15)
     assert losses.verdict().reason == "n4 was rebuilt without a loss: a peer asked for it"
+
+
+def test_a_failing_disk_does_not_excuse_the_rebuild_of_a_node_that_has_joined(monkeypatch):
+    world = world_of(3, 0)
+    write(world, "n1", b"1")
+    operator = Operator(Plan(seed=0, nodes=3), world, lambda name, mode: None)
+    operator.retire()
+    operator.apply(Fault(0.0, "fail_fsync", {"node": "n2"}))
+    operator.heal()
+
+    monkeypatch.setattr(Handshake, "needs_rebuild", lambda self, hello: hello.name == "n2")
+    restart(world, "n2")
+    for _ in range(150):
+        world.timeline.run(0.1)
+        operator.losses.poll()
+    assert operator.losses.verdict().reason == "n2 was rebuilt without a loss: a peer asked for it"
