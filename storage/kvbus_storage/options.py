@@ -72,7 +72,7 @@ class EngineOptions:
     segment_batches: int = 400_000
     """The number of batches at which a log segment is full (LSM engine only).
 
-    The minimum is 1 and the default is 400,000. Replaying that many batches takes about 2 s. A larger value means fewer
+    The minimum is 1 and the default is 400,000. Replaying that many batches takes 3 to 5 s. A larger value means fewer
     flushes when a few keys are overwritten repeatedly in single-key batches.
     """
 
