@@ -4,11 +4,13 @@ import asyncio
 import shlex
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 
 import pytest
 from pydantic import BaseModel
 
 from kvbus import BadRequest, IndexNotReady, InvalidValue, Unauthorized, Unreachable, Unsupported
+from kvbus.client.sync import listing
 from tests.sim.support.indexes import cp_cluster
 
 KEYSPACES = {
@@ -219,3 +221,40 @@ def test_create_fails_if_no_node_is_reachable(kvbus_cluster):
     kvbus_cluster.kill("n1")
     with kvbus_cluster.client(deadline_ms=200) as client, pytest.raises(Unreachable):
         client.collection("r/").index("text:name").create()
+
+
+@pytest.mark.parametrize("step", [100, -100], ids=["ascending", "descending"])
+def test_loop_that_moves_its_records_ahead_gets_each_once(kvbus_cluster, monkeypatch, step):
+    monkeypatch.setattr(listing, "PAGE_KEYS", 4)
+    prices, visited = kvbus_cluster.client().collection("price/"), []
+    prices.put_many({(each,): {"cents": each} for each in range(10)})
+    for key, price in islice(created(prices, "number:cents").items(reverse=step < 0), 30):
+        prices.put(key, {"cents": price["cents"] + step})
+        visited.append(key[0])
+    assert visited == sorted(range(10), reverse=step < 0)
+
+
+@pytest.mark.asyncio
+async def test_loop_that_moves_its_misfits_ahead_gets_each_once(kvbus_cluster, monkeypatch):
+    monkeypatch.setattr("kvbus.client.layers.index.PAGE_KEYS", 4, raising=False)
+    monkeypatch.setattr("kvbus.client.layers.listing.PAGE_KEYS", 4)
+    async with kvbus_cluster.async_client() as client:
+        records, visited = client.collection("r/"), []
+        await records.put_many({(each,): {"a": "?", "b": "?"} for each in range(10)})
+        await (index := records.index("number:a", "number:b")).create()
+        async for key in index.misfits():
+            await records.put(key, {"a": 1, "b": "?"})
+            visited.append(key[0])
+    assert visited == [*range(10)]
+
+
+def test_page_that_is_lost_to_an_interrupt_is_returned_by_the_next_step(tickets, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    items = created(tickets, "updated").items(("acme",))
+    with monkeypatch.context() as patch:
+        patch.setattr("kvbus.client.sync.index.without_keys", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            next(items)
+    assert numbers(items) == [*range(11, -1, -1)]
