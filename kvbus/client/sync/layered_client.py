@@ -92,7 +92,8 @@ class LayeredClient(Operations):
             ConfigError: The type needs pydantic, which is not installed.
         """
         view = View(
-            self._defaults,
+            self._caller,
+            self._perform,
             self._new_timer(),
             self._collection_registry,
             prefix,

@@ -236,8 +236,7 @@ def test_loop_that_moves_its_records_ahead_gets_each_once(kvbus_cluster, monkeyp
 
 @pytest.mark.asyncio
 async def test_loop_that_moves_its_misfits_ahead_gets_each_once(kvbus_cluster, monkeypatch):
-    monkeypatch.setattr("kvbus.client.layers.index.PAGE_KEYS", 4, raising=False)
-    monkeypatch.setattr("kvbus.client.layers.listing.PAGE_KEYS", 4)
+    monkeypatch.setattr("kvbus.client.layers.index.PAGE_KEYS", 4)
     async with kvbus_cluster.async_client() as client:
         records, visited = client.collection("r/"), []
         await records.put_many({(each,): {"a": "?", "b": "?"} for each in range(10)})
