@@ -121,7 +121,7 @@ def query(
     """List the keys of the matching records, in the order of the index.
 
     Each value is JSON, but text and times need no quotes: open, 42, true, 2027-01-31 or null. To match the text null,
-    pass '"null"'.
+    pass '"null"'. A time without an offset is in UTC.
     """
     if count and (limit or values or reverse):
         raise typer.BadParameter("--count prints only a number; omit --limit, --values and --reverse")

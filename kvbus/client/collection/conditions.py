@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from kvbus.client.collection.time_zones import has_zone, require_comparable
 from kvbus.client.values.index_fields import encoded_value, loaded_value, plain_value
 from kvbus.core.indexes.definition import Field
 from kvbus.core.indexes.encoding import AFTER_VALUES, VALUE
@@ -16,14 +17,27 @@ class Conditions:
     """
 
     def __init__(self, fields: Sequence[Field], equal: Sequence[object], start: object, end: object) -> None:
-        self._equal = [*zip(fields, map(plain_value, equal), strict=False)]
+        self._fields, self._equal = fields, [*zip(fields, map(plain_value, equal), strict=False)]
         self._start, self._end = plain_value(start), plain_value(end)
         self._bounded = None if start is None and end is None else fields[len(equal)]
 
+    def times(self) -> list[tuple[int, bool, object]]:
+        """Return each time whose zone must fit the records: the number of its field, whether it has one, and itself."""
+        values = [(at, value) for at, (_, value) in enumerate(self._equal)]
+        values += [(len(self._equal), bound) for bound in (self._start, self._end) if bound is not None]
+        return [(at, zone, value) for at, value in values if (zone := has_zone(self._fields[at], value)) is not None]
+
     def are_met_by(self, record: object) -> bool:
+        """Return whether a loaded record matches.
+
+        Raises:
+            TypeError: Only one of two times has a zone.
+        """
         for field, wanted in self._equal:
-            if not _is_equal(field, loaded_value(field, record), wanted):
-                return False
+            if (value := loaded_value(field, record)) != wanted:
+                require_comparable(field, wanted, value)
+                if encoded_value(field, value) != encoded_value(field, wanted):
+                    return False
         return self._bounded is None or self._is_within(self._bounded, loaded_value(self._bounded, record))
 
     def _is_within(self, field: Field, value: Any) -> bool:
@@ -32,10 +46,7 @@ class Conditions:
             if (start is None or start <= value) and (end is None or value < end):
                 return True
         except TypeError, ArithmeticError:
-            pass
+            require_comparable(field, start, value)
+            require_comparable(field, end, value)
         low = VALUE if start is None else encoded_value(field, start)
         return low <= encoded_value(field, value) < (AFTER_VALUES if end is None else encoded_value(field, end))
-
-
-def _is_equal(field: Field, value: object, wanted: object) -> bool:
-    return value == wanted or encoded_value(field, value) == encoded_value(field, wanted)
