@@ -627,7 +627,7 @@ class AsyncOperations(AsyncDriver):
             end: Its exclusive upper bound.
             reverse: Whether to return the records in descending order.
             limit: The most records on the page, up to 1000.
-            cursor: The cursor of the previous page, or None for the first page. Repeat the other arguments.
+            cursor: The cursor of the previous page, or None for the first page. Only the bounds may differ from it.
             count: Whether to count the records instead. Add up the parts until the cursor is None.
             misfits: Whether only the records match that have a field of the wrong kind, or are no JSON objects.
             **options: See :class:`~kvbus.client.api.options.ReadOptions`.

@@ -4,6 +4,7 @@ import pytest
 
 from kvbus import BadRequest, IndexNotReady
 from kvbus.core.indexes.definition import Definition, Field
+from kvbus.core.topology.features import FEATURES, MOVING_BOUNDS
 from kvbus_modes.cp.indexes.builder import IndexBuilder
 from kvbus_modes.cp.requests import index_queries, index_reads
 from tests.sim.support.indexes import (
@@ -19,6 +20,8 @@ from tests.sim.support.indexes import (
     tickets,
 )
 from tests.sim.support.node_requests import ask, refusal
+from tests.sim.support.old_members import run_old_version
+from tests.sim.support.restarts import restart
 
 TICKETS = tickets(60)
 ODD_ONES = {
@@ -123,8 +126,38 @@ def test_count_follows_the_same_conditions(client):
     assert [page.counted for page in pages(client, count=True, misfits=True)] == [2]
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(("start", "end"), [(5, 21), (0, 30), (10, 15), (6, 7), (19, 20), (30, 40), (0, 2)])
+def test_cursor_continues_within_bounds_that_have_moved(client, reverse, start, end):
+    first = client.index_page(BY_RANK.id, "t/{", start="5", end="20", reverse=reverse, limit=2)
+    bounds = {"start": str(start), "end": str(end), "reverse": reverse}
+    second = client.index_page(BY_RANK.id, "t/{", cursor=first.cursor, **bounds)
+    ranks = range(min(end, 18) - 1, start - 1, -1) if reverse else range(max(start, 7), end)
+    assert second.keys == [[*TICKETS][rank] for rank in ranks]
+
+
+def test_cursor_suits_every_member_during_and_after_an_upgrade(monkeypatch):
+    def second_page(cursor, end):
+        return client.index_page(BY_RANK.id, "t/{", start="5", end=end, limit=2, cursor=cursor).keys
+
+    old = run_old_version(monkeypatch, "n2", features=[each for each in FEATURES if each != MOVING_BOUNDS])
+    with cp_cluster(2) as cluster:
+        client = cluster.client("n1")
+        client.put_many(TICKETS)
+        build_index(cluster)
+        cursor = client.index_page(BY_RANK.id, "t/{", start="5", end="20", limit=2).cursor
+        # Version 0.12.0 issues this cursor, and accepts no other one.
+        assert cursor.hex() == "538ffbb65ae15b3703048001360000317d2f37343836"
+        old.clear()
+        restart(cluster.world, "n2")
+        cluster.sleep(5)
+        assert second_page(cursor, "20") == [*TICKETS][7:9]
+        cursor = client.index_page(BY_RANK.id, "t/{", start="5", end="20", limit=2).cursor
+        assert second_page(cursor, "21") == [*TICKETS][7:9]
+
+
 @pytest.mark.parametrize(
-    "other", [{"start": "6"}, {"reverse": True}, {"count": True}, {"misfits": True}, {"end": "50"}], ids=str
+    "other", [{"start": None, "equal": ["5"]}, {"reverse": True}, {"count": True}, {"misfits": True}], ids=str
 )
 def test_cursor_of_another_query_is_refused(client, other):
     cursor = client.index_page(BY_RANK.id, "t/{", start="5", limit=2).cursor

@@ -41,6 +41,7 @@ class Query:
             SimpleNamespace(confirm_scan=self._confirm_scan, time_of_read=lambda *_: 0 if self.is_readable else None),
             SimpleNamespace(send_to_leader=self._send_to_leader),
             SimpleNamespace(complete_scan=lambda scan, error, out: self.outcomes.append(error)),
+            lambda feature: True,
         )
         self.call, options = SimpleNamespace(fields=None), SimpleNamespace(deadline_ms=1000, stale=False)
         scan = ScanRequest(self.call, KEYSPACE.name, options, BY_RANK.prefix, cursor=cursor)
