@@ -140,7 +140,7 @@ def test_cursor_suits_every_member_during_and_after_an_upgrade(monkeypatch):
     def second_page(cursor, end):
         return client.index_page(BY_RANK.id, "t/{", start="5", end=end, limit=2, cursor=cursor).keys
 
-    old = run_old_version(monkeypatch, "n2", features=[each for each in FEATURES if each != MOVING_BOUNDS])
+    old = run_old_version(monkeypatch, "n2", features=tuple(each for each in FEATURES if each != MOVING_BOUNDS))
     with cp_cluster(2) as cluster:
         client = cluster.client("n1")
         client.put_many(TICKETS)
