@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import NotRequired, TypedDict, cast
 
 from kvbus.core.capabilities import Capabilities, keeps_siblings, keyspace_capabilities
+from kvbus.core.indexes.setting import FEW_INDEXES, find_index_conflict
 from kvbus.errors import UnknownKeyspace, Unsupported
 
 type _Fields = Mapping[str, object]
@@ -62,6 +63,20 @@ class KeyspaceFacts:
     def value_bytes(self) -> int:
         """The maximum size of a value."""
         return self.own_value_bytes or cast("Limits", self._hello["limits"])["value_bytes"]
+
+    def find_index_obstacle(self, definition: str) -> str | None:
+        """Describe why the keyspace neither has an index nor can get it, and what to do instead, or return None."""
+        if definition in self.indexes:
+            return None
+        if len(self.indexes) >= (limit := cast("int", self._hello.get("max_indexes", FEW_INDEXES))):
+            upgrade = ", or upgrade all members" * (limit == FEW_INDEXES)
+            return f"a keyspace may have {limit} indexes; remove one with kvbus index drop{upgrade}"
+        return find_index_conflict(
+            self.mode,
+            is_typed=self.is_typed,
+            quota_bytes=cast("int", self.settings.get("quota_bytes", 0)),
+            partitions=cast("int", self._hello["partitions"]),
+        )
 
 
 class ClusterFacts:

@@ -39,7 +39,11 @@ class RecentHello:
     def read(self, caller: Caller, params: RequestParams) -> Procedure[tuple[ClusterFacts, TimeSample]]:
         latest, now = self._latest, caller.clock()
         if latest is None or now - latest[1].asked_at > _MAX_AGE_SECONDS or params.keyspace not in latest[0].keyspaces:
-            latest = self._latest = yield from _ask(caller, params)
+            return (yield from self.refresh(caller, params))
+        return latest
+
+    def refresh(self, caller: Caller, params: RequestParams) -> Procedure[tuple[ClusterFacts, TimeSample]]:
+        latest = self._latest = yield from _ask(caller, params)
         return latest
 
 

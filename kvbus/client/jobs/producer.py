@@ -8,7 +8,7 @@ from kvbus.client.api.transactions import Attempt
 from kvbus.client.collection.keys import Part
 from kvbus.client.failures import InvalidValue
 from kvbus.client.jobs.cluster_time import RecentHello
-from kvbus.client.jobs.records import HEADER_BYTES, Record, Row, job_key, stored_tag, tag_among, tagged_id
+from kvbus.client.jobs.records import HEADER_BYTES, Record, Row, due_index, job_key, stored_tag, tag_among, tagged_id
 from kvbus.client.jobs.settings import QueueSettings, checked_ms
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.indexes.encoding import INVALID, parse
@@ -18,10 +18,11 @@ _NAME_BYTES = 12
 
 
 class Producer[T]:
-    """Adds jobs to one queue. It needs no index, so that a producer needs only the role ``write``."""
+    """Adds jobs to one queue. It does not create the index, so that a producer needs only the role ``write``."""
 
     def __init__(self, caller: Caller, settings: QueueSettings, codec: JsonCodec[T], hello: RecentHello) -> None:
         self._caller, self.settings, self._codec, self._hello = caller, settings, codec, hello
+        self._index = due_index(settings.prefix).text
 
     def put(self, value: T, delay_ms: int, tag: Part | None) -> Procedure[str]:
         name, payload = self._new_job(value, delay_ms)
@@ -65,9 +66,15 @@ class Producer[T]:
     def _record(self, payload: bytes, delay_ms: int) -> Procedure[bytes]:
         params = self.settings.params
         facts, time = yield from self._hello.read(self._caller, params)
+        if facts.keyspace(params.keyspace).find_index_obstacle(self._index):
+            # An operator may just have removed the obstacle.
+            facts, time = yield from self._hello.refresh(self._caller, params)
         keyspace = facts.keyspace(params.keyspace)
-        if not keyspace.capabilities.is_linearizable or keyspace.is_typed:
-            raise Unsupported(f"a queue needs a CP keyspace that is not typed, which {keyspace.name} is not")
+        if obstacle := keyspace.find_index_obstacle(self._index):
+            raise Unsupported(
+                f"the job was not added, because the keyspace {keyspace.name} cannot have the index with which workers "
+                f"find it: {obstacle}"
+            )
         if len(payload) > (room := keyspace.value_bytes - HEADER_BYTES):
             raise TooLarge(
                 f"the job's value has {len(payload)} bytes, but the keyspace {keyspace.name} has room for {room}; "

@@ -1,5 +1,7 @@
 """The keyspace setting ``indexes``, which lists the definitions, and the state that a mode reports for each index."""
 
+from collections.abc import Mapping
+from functools import lru_cache
 from typing import NamedTuple, Protocol, TypeGuard, cast, runtime_checkable
 
 from kvbus.core.indexes.definition import Definition, definition_of
@@ -8,7 +10,9 @@ from kvbus.errors import BadRequest
 
 INDEXES = "indexes"
 """The name of the setting and of its feature."""
-MAX_INDEXES = 16
+MANY_INDEXES = "many_indexes"
+"""The feature of a keyspace that has more than ``FEW_INDEXES``, which is the limit of version 0.12.0."""
+FEW_INDEXES, MAX_INDEXES = 16, 64
 NEEDS_CP = "only a CP keyspace that is not typed can have indexes; use one from kvbus keyspace add NAME --mode cp"
 
 
@@ -36,9 +40,14 @@ class KeepsIndexes(Protocol):
         ...
 
 
-def definitions_of(keyspace: Keyspace) -> dict[str, Definition]:
+def definitions_of(keyspace: Keyspace) -> Mapping[str, Definition]:
     """Return the definitions of a keyspace's indexes by their ids."""
-    return {each.id: each for each in map(definition_of, keyspace.indexes)}
+    return _by_id(keyspace.indexes)
+
+
+@lru_cache
+def _by_id(texts: tuple[str, ...]) -> Mapping[str, Definition]:
+    return {each.id: each for each in map(definition_of, texts)}
 
 
 def are_definitions(value: object) -> TypeGuard[list[str]]:

@@ -20,7 +20,7 @@ from kvbus import (
     Unsupported,
 )
 from kvbus.client.jobs import head
-from kvbus.client.jobs.records import HEADER_BYTES
+from kvbus.client.jobs.records import HEADER_BYTES, due_index
 
 KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags"},
@@ -453,6 +453,28 @@ def test_queue_and_collection_cannot_share_keys(client, queue):
         with pytest.raises(ValueError, match="prefix"):
             create()
     numbers(client)
+
+
+def assert_job_is_refused(client, queue, message):
+    for call in (lambda: queue.put(1), lambda: client.transact(lambda t: queue.within(t).put(1))):
+        with pytest.raises(Unsupported, match=message):
+            call()
+
+
+def test_job_is_refused_while_a_quota_excludes_the_index(client, queue):
+    client.admin("keyspace", {"name": "default", "quota_bytes": 1 << 30})
+    assert_job_is_refused(client, queue, "both indexes and a quota")
+    client.admin("keyspace", {"name": "default", "quota_bytes": 0})
+    queue.put(2)
+    assert (queue.claim().value, queue.claim()) == (2, None)
+
+
+def test_keyspace_has_room_for_64_queues(client):
+    for number in range(64):
+        client.admin("keyspace", {"name": "default", "add_index": due_index(f"q{number}/").text})
+    assert_job_is_refused(client, client.queue("q64/", int), "may have 64 indexes")
+    (last := client.queue("q63/", int)).put(2)
+    assert last.claim().value == 2
 
 
 @pytest.mark.parametrize(("keyspace", "error"), [("ap", Unsupported), ("missing", UnknownKeyspace)])

@@ -12,7 +12,8 @@ from kvbus.config.schema import KeyspaceSection
 from kvbus.core.authorization import Grant
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.indexes.definition import Definition, Field, definition_of
-from kvbus.core.indexes.setting import find_index_conflict
+from kvbus.core.indexes.setting import MANY_INDEXES, find_index_conflict
+from kvbus.core.topology.features import FEATURES
 from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk
 from kvbus.testing.convergence import digests_converged
@@ -206,15 +207,15 @@ def dropping_an_index(cluster, client, monkeypatch):
 
 @row(nodes=3)
 def concurrent_changes_of_the_setting(cluster, client, monkeypatch):
-    others = [Definition("t/", [Field.plain(f"text:field{number}")]).text for number in range(16)]
+    others = [Definition("t/", [Field.plain(f"text:field{number}")]).text for number in range(64)]
     changes = [{"op": "admin.keyspace", "name": "default", "add_index": text} for text in others[:3]]
     assert all(reply["ok"] for reply in concurrently(cluster.world, *zip(cluster.names, changes, strict=True)))
-    for text in [*others[2:15], '{"fields": ["number:rank"], "prefix": "t/{"}']:
+    for text in [*others[2:63], '{"fields": ["number:rank"], "prefix": "t/{"}']:
         client.admin("keyspace", {"name": "default", "add_index": text, "value_bytes": 5000})
-    with pytest.raises(BadRequest, match="may have 16 indexes"):
-        add_index(client, definition_of(others[15]))
+    with pytest.raises(BadRequest, match="may have 64 indexes"):
+        add_index(client, definition_of(others[63]))
     restart(cluster.world, "n1")
-    assert sorted(listed(cluster.client("n1"))) == sorted([BY_RANK.text, *others[:15]])
+    assert sorted(listed(cluster.client("n1"))) == sorted([BY_RANK.text, *others[:63]])
     for change in (add_index, drop_index):
         with pytest.raises(BadRequest, match="there is no keyspace 'typo'"):
             change(client, keyspace="typo")
@@ -509,3 +510,25 @@ def test_file_cannot_define_indexes(tmp_path):
     file.write_text('[node]\nname = "n1"\ndata_dir = "d"\n[keyspaces.k]\nmode = "cp"\nindexes = []\n')
     with pytest.raises(ConfigError, match="indexes"):
         load_config(file, {})
+
+
+def test_more_than_16_indexes_need_all_members_upgraded_and_old_versions_cannot_return(monkeypatch):
+    old = run_old_version(monkeypatch, "n3", features=tuple(each for each in FEATURES if each != MANY_INDEXES))
+    with cp_cluster(3) as cluster:
+        client = cluster.client("n1")
+        for number in range(16):
+            add_index(client, Definition(f"{number}/", BY_RANK.fields))
+        mails = client.queue("mail/", str)
+        with pytest.raises(Unsupported, match="many_indexes; upgrade kvbus on n3"):
+            add_index(client)
+        with pytest.raises(Unsupported, match=r"may have 16 indexes; .* upgrade all members"):
+            mails.put("welcome")
+        assert len(listed(cluster.client("n3"))) == 16
+        old.clear()
+        restart(cluster.world, "n3")
+        cluster.sleep(5)
+        mails.put("welcome")
+        assert mails.claim(wait_ms=5000).value == "welcome"
+        old.add("n3")
+        restart(cluster.world, "n3")
+        assert not cluster.world.processes["n1"].node.links.reachable() >> 2 & 1

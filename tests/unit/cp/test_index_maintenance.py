@@ -1,17 +1,23 @@
 """The rules by which a replica keeps the entries of an index equal to its records, and a leader builds the index."""
 
 from copy import copy
+from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.request_cost.tracer import Tracer
+from kvbus.core.indexes.definition import Definition
 from kvbus.core.keyspace import ALL_PARTITIONS
 from kvbus.core.tick import Effects
 from kvbus.errors import CorruptionError
 from kvbus_modes.cp.indexes import builder
+from kvbus_modes.cp.indexes.prefixes import PrefixTable
 from kvbus_modes.cp.indexes.records import COMPLETE, Index, encode_marker, index_head, marker_key
 from kvbus_modes.cp.raft.entries import Change, make_record
 from tests.unit.consensus.stepped_replica import GROUP
+from tests.unit.cp import indexed_leader
 from tests.unit.cp.indexed_leader import (
     BY_RANK,
     HEAD,
@@ -213,3 +219,27 @@ def test_backfill_reports_a_corrupt_record_and_does_not_pass_it(monkeypatch):
 def test_only_changes_that_add_entries_wait_for_disk_space(key, value, is_touch, needs_room):
     change = Change([key], [value], [None], is_touch=is_touch)
     assert (Leader().builder.growth_bytes(GROUP, change) > 0) == needs_room
+
+
+def test_prefix_table_finds_exactly_the_prefixes_of_a_key():
+    words = [bytes(word) for length in range(4) for word in product(b"\0a\xff", repeat=length)]
+    prefixes = [*words[1::3], *words[1:5]]
+    table = PrefixTable(prefixes)
+    for key in [*words, b"a" + b"\xff" * 1023]:
+        assert table.numbers(HEAD + key) == tuple(at for at, each in enumerate(prefixes) if key.startswith(each))
+
+
+def test_write_runs_no_more_code_beside_indexes_of_other_prefixes(monkeypatch):
+    def bytecodes(others):
+        texts = [Definition(f"{'az'[number % 2]}{number}/", BY_RANK.fields).text for number in range(others)]
+        monkeypatch.setattr(indexed_leader, "KEYSPACE", replace(KEYSPACE, indexes=(BY_RANK.text, *texts)))
+        leader, tracer = indexed(), Tracer("node")
+        assert len(leader.listed()) == others + 1
+        for rank in (7, 8):
+            leader.write(KEY, ranked(rank))
+            tracer.reset(is_enabled=True)
+            tracer.run(leader.apply)
+        return tracer.totals()[0]
+
+    alone = bytecodes(0)
+    assert 0 < bytecodes(63) <= 1.1 * alone

@@ -5,6 +5,7 @@ Source: FORMATS.md, "Index records".
 
 import json
 from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from operator import call
 from struct import Struct
 from typing import NamedTuple, cast
@@ -12,6 +13,7 @@ from typing import NamedTuple, cast
 from kvbus.core.indexes.definition import Definition, definition_of
 from kvbus.core.indexes.encoding import AFTER_VALUES, MISFIT, parse
 from kvbus.core.keyspace import AFTER_ALL, ENGINE_HEAD_BYTES
+from kvbus_modes.cp.indexes.prefixes import PrefixTable, prefix_table
 from kvbus_modes.cp.raft.entries import REVISION_BYTES
 
 SPACE_BYTES = 4
@@ -86,8 +88,30 @@ class Index(NamedTuple):
                 yield low, high
 
 
-Marker = dict[bytes, Index]
-"""The indexes of one keyspace in one Raft group, by their heads."""
+class Marker(dict[bytes, Index]):
+    """The indexes of one keyspace in one Raft group, by their heads. It is never changed."""
+
+    @cached_property
+    def _lookup(self) -> tuple[list[Index], PrefixTable]:
+        return [*self.values()], prefix_table(self.definitions)
+
+    @cached_property
+    def definitions(self) -> tuple[str, ...]:
+        return tuple(index.definition.text for index in self.values())
+
+    @cached_property
+    def incomplete(self) -> list[Index]:
+        return [index for index in self.values() if index.built_to != COMPLETE]
+
+    def affected(self, space: bytes, keys: Iterable[bytes]) -> dict[bytes, list[Index]]:
+        """Map each engine key that has entries to its indexes. It must have their prefix, and precede ``built_to``."""
+        (indexes, table), found = self._lookup, dict[bytes, list[Index]]()
+        for key in keys:
+            if key.startswith(space):
+                for number in table.numbers(key):
+                    if key[SPACE_BYTES:] < (index := indexes[number]).built_to:
+                        found.setdefault(key, []).append(index)
+        return found
 
 
 def marker_key(space: int, group_id: int) -> bytes:
@@ -102,7 +126,7 @@ def index_head(key: bytes, number: int) -> bytes:
 def read_marker(key: bytes, record: bytes | None) -> Marker:
     rows: list[tuple[int, str, str]] = json.loads(record[REVISION_BYTES:]) if record else []
     indexes = (Index(index_head(key, number), definition_of(text), bytes.fromhex(end)) for number, text, end in rows)
-    return {index.head: index for index in indexes}
+    return Marker((index.head, index) for index in indexes)
 
 
 def encode_marker(indexes: Iterable[Index]) -> bytes | None:
