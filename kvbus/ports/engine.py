@@ -378,6 +378,16 @@ class ChunkingEngine(Protocol):
         ...
 
 
+class TombstoneEngine(Protocol):
+    """An optional extension of :class:`Engine`, with which the queries of an index learn to skip deleted entries."""
+
+    def iterate_with_tombstones(
+        self, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Like :meth:`ChunkingEngine.iterate_chunks`, but give each deleted key that is passed an empty record."""
+        ...
+
+
 class MeasuringEngine(Protocol):
     """An optional extension of :class:`Engine`. Without it, the node does not report the sizes of its keyspaces."""
 

@@ -11,7 +11,7 @@ from typing import cast
 from kvbus.core.tick import Effects, Tick
 from kvbus.core.types import Lsn
 from kvbus.ports.engine import Engine, IndexingEngine, RecordTimes, Search
-from kvbus.store.engine_ranges import Chunk, iterate, iterate_chunks
+from kvbus.store.engine_ranges import Chunk, iterate, iterate_chunks, iterate_with_tombstones
 
 TICK_COST = 8
 """The limit on the client operations in a tick. It is scaled down, so that a tick stays far below the timeouts."""
@@ -79,9 +79,10 @@ class MeteredEngine:
         return self._charge_pairs(iterate(self._engine, start, end, reverse=reverse))
 
     def iterate_chunks(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
-        for chunk in iterate_chunks(self._engine, start, end, reverse=reverse):
-            self._seconds += len(chunk[0]) * _SCAN_SECONDS
-            yield chunk
+        return self._charge_chunks(iterate_chunks(self._engine, start, end, reverse=reverse))
+
+    def iterate_with_tombstones(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
+        return self._charge_chunks(iterate_with_tombstones(self._engine, start, end, reverse=reverse))
 
     def iterate_unindexed(self, start: bytes, end: bytes) -> _Pairs:
         return self._charge_pairs(self._index.iterate_unindexed(start, end))
@@ -91,6 +92,11 @@ class MeteredEngine:
 
     def search_written(self, start: bytes, end: bytes, since_ms: float, times: RecordTimes) -> list[Search]:
         return list(map(self._charge_search, self._index.search_written(start, end, since_ms, times)))
+
+    def _charge_chunks(self, chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+        for chunk in chunks:
+            self._seconds += len(chunk[0]) * _SCAN_SECONDS
+            yield chunk
 
     def _charge_pairs(self, pairs: _Pairs) -> _Pairs:
         for pair in pairs:

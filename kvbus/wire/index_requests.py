@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from kvbus.core.indexes.definition import MAX_FIELDS
-from kvbus.core.indexes.query import IndexQuery
+from kvbus.core.indexes.query import COLLECTION_KEYS, IndexQuery
 from kvbus.errors import BadRequest
 from kvbus.wire import request_fields
 
@@ -18,7 +18,10 @@ def read_index_query(scan: Mapping[str, object]) -> IndexQuery | None:
     Raises:
         BadRequest: The field is invalid.
     """
+    only_collection_keys = request_fields.flag(scan, COLLECTION_KEYS)
     if (raw := scan.get("index")) is None:
+        if only_collection_keys:
+            raise BadRequest(f"{COLLECTION_KEYS} belongs to the query of an index; add the field index, or omit it")
         return None
     fields = cast("dict[str, object]", raw)
     if type(raw) is not dict or not all(name in _NAMES for name in fields):
@@ -32,7 +35,7 @@ def read_index_query(scan: Mapping[str, object]) -> IndexQuery | None:
         raise BadRequest(f"equal must be an array of at most {MAX_FIELDS} values")
     start, end = (None if bound is None else _json(bound) for bound in (fields.get("start"), fields.get("end")))
     is_count, only_misfits = (request_fields.flag(fields, name) for name in ("count", "misfits"))
-    return IndexQuery(index_id, (*map(_json, equal),), start, end, is_count, only_misfits)
+    return IndexQuery(index_id, (*map(_json, equal),), start, end, is_count, only_misfits, only_collection_keys)
 
 
 def _json(value: object) -> bytes:

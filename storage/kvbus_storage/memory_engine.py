@@ -163,6 +163,11 @@ class MemoryEngine(LoggedEngine[CommitLog]):
             self._log.raise_not_running()
         return all_chunks([self._memtable], Levels(), start, end, reverse=reverse)
 
+    def iterate_with_tombstones(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Chunk]:
+        if not self._log.running:
+            self._log.raise_not_running()
+        return all_chunks([self._memtable], Levels(), start, end, reverse=reverse, with_tombstones=True)
+
     def snapshot(self) -> MemorySnapshot:
         """Return a point-in-time snapshot. Until it is closed, it keeps the old record of each key that changes."""
         if not self._log.running:

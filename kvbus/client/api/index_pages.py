@@ -8,6 +8,7 @@ from kvbus.client.api.procedures import Caller, Procedure, reply_to
 from kvbus.client.api.requests import CallerOptions, Text
 from kvbus.client.api.scan import checked_limit
 from kvbus.client.replies import Fields
+from kvbus.core.indexes.query import COLLECTION_KEYS
 
 
 class IndexPage(NamedTuple):
@@ -44,6 +45,7 @@ def index_page(
     cursor: bytes | None,
     count: bool,
     misfits: bool,
+    collection_keys: bool = False,
 ) -> Procedure[IndexPage]:
     params = resolve_params(caller.defaults, options, READ_OPTIONS, "index_page")
     index = {
@@ -53,7 +55,7 @@ def index_page(
         "count": count,
         "misfits": misfits,
     }
-    optional = {"reverse": reverse, "limit": checked_limit(limit), "cursor": cursor}
+    optional = {"reverse": reverse, "limit": checked_limit(limit), "cursor": cursor, COLLECTION_KEYS: collection_keys}
     given = [(name, value) for name, value in optional.items() if value not in (None, False)]
     fields = ("prefix", to_bytes(prefix, "prefix")), ("index", index), ("with_values", True), *given
     reply: Fields = yield from reply_to(caller.factory("scan", params.with_fields(fields), None, None, None))

@@ -24,7 +24,8 @@ _TEXT_PART = r"(?:(?:[^\x00-%{|}]++|%(?:[01][0-9A-F]|2[0-5])|\|7[BCD])++|%)"
 _PART = (
     rf"(?:%d[0-9]{{20}}|{_TEXT_PART}|%D(?!0{{20}})[0-9]{{20}}|%u[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}})"
 )
-_COLLECTION_KEY = re.compile(rf"{_PART}\}}#(?:{_PART}#)*|{_TEXT_PART}\}}")
+_TAGGED_KEY = re.compile(rf"{_PART}\}}#(?:{_PART}#)*|{_TEXT_PART}\}}")
+_UNTAGGED_KEY = re.compile(rf"(?:{_PART}#)+|{_TEXT_PART}")
 
 
 class Level(NamedTuple):
@@ -112,10 +113,7 @@ class Definition:
 
     def covers(self, rest: bytes) -> bool:
         """Return whether a key has an entry. ``rest`` is the part of the key that follows the prefix."""
-        try:
-            return not self.hash_tag or _COLLECTION_KEY.fullmatch(rest.decode()) is not None
-        except UnicodeDecodeError:
-            return False
+        return not self.hash_tag or is_collection_key(rest, _TAGGED_KEY)
 
     def values(self, document: object) -> list[object]:
         """Return the value of each field in a result of :func:`~kvbus.core.indexes.encoding.parse`."""
@@ -145,6 +143,14 @@ class Definition:
             return b""
         tag, brace, _ = rest.partition(b"}")
         return VALUE + terminated(tag if brace else b"")
+
+
+def is_collection_key(rest: bytes, pattern: re.Pattern[str] = _UNTAGGED_KEY) -> bool:
+    """Return whether a collection, by default one without ``hash_tag``, can write ``rest`` after its prefix."""
+    try:
+        return pattern.fullmatch(rest.decode()) is not None
+    except UnicodeDecodeError:
+        return False
 
 
 @lru_cache(maxsize=1024)

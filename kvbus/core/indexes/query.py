@@ -15,6 +15,9 @@ from kvbus.core.indexes.encoding import (
 )
 from kvbus.errors import BadRequest
 
+COLLECTION_KEYS = "collection_keys"
+"""The name of a scan's field and of its feature."""
+
 
 class IndexQuery(NamedTuple):
     """The field ``index`` of a scan. Each value is JSON, as it would appear in a record.
@@ -26,6 +29,7 @@ class IndexQuery(NamedTuple):
         end: Its exclusive upper bound.
         is_count: Whether the records are only counted.
         only_misfits: Whether only the records match in which a field is a misfit.
+        only_collection_keys: Whether the keys that no collection writes are omitted.
     """
 
     id: str
@@ -34,6 +38,7 @@ class IndexQuery(NamedTuple):
     end: bytes | None = None
     is_count: bool = False
     only_misfits: bool = False
+    only_collection_keys: bool = False
 
 
 def position_range(definition: Definition, prefix: bytes, query: IndexQuery) -> tuple[bytes, bytes]:

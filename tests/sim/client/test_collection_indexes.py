@@ -12,6 +12,10 @@ from pydantic import BaseModel
 from kvbus import BadRequest, IndexNotReady, InvalidValue, Unauthorized, Unreachable, Unsupported
 from kvbus.client.sync import listing
 from tests.sim.support.indexes import cp_cluster
+from tests.sim.support.old_members import run_old_version
+from kvbus.core.indexes.query import COLLECTION_KEYS
+from kvbus.core.topology.features import FEATURES
+from kvbus.wire import request_options
 
 KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags", "value_bytes": 500_000},
@@ -257,3 +261,22 @@ def test_page_that_is_lost_to_an_interrupt_is_returned_by_the_next_step(tickets,
         with pytest.raises(KeyboardInterrupt):
             next(items)
     assert numbers(items) == [*range(11, -1, -1)]
+
+
+@pytest.mark.parametrize("old_member", [None, "coordinator", "other"])
+def test_count_skips_the_keys_that_the_collection_skips(monkeypatch, old_member):
+    if old_member == "other":
+        run_old_version(monkeypatch, "n4", features=tuple(each for each in FEATURES if each != COLLECTION_KEYS))
+    if old_member == "coordinator":
+        monkeypatch.setitem(request_options._FIELDS, "scan", request_options._FIELDS["scan"] - {COLLECTION_KEYS})
+    with cp_cluster(4) as cluster:
+        client = cluster.client("n1")
+        records = client.collection("r/")
+        records.put_many({key: {"n": 1} for key in ["", "a b", (-1, "{"), *((each,) for each in range(30))]})
+        client.put_many({f"r/my notes {each}": '{"n": 1}' for each in range(30)})
+        index = created(records, "number:n")
+        assert index.count((1,)) == records.count() == 33
+        assert client.index_page(index.id, "r/", count=True).counted == 63
+        if old_member is not None:
+            with pytest.raises((BadRequest, Unsupported), match=COLLECTION_KEYS):
+                client.index_page(index.id, "r/", count=True, collection_keys=True)

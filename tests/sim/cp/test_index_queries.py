@@ -6,7 +6,8 @@ from kvbus import BadRequest, IndexNotReady
 from kvbus.core.indexes.definition import Definition, Field
 from kvbus.core.topology.features import FEATURES, MOVING_BOUNDS
 from kvbus_modes.cp.indexes.builder import IndexBuilder
-from kvbus_modes.cp.requests import index_queries, index_reads
+from kvbus_modes.cp.requests import index_queries
+from kvbus_modes.cp.indexes import empty_ranges
 from tests.sim.support.indexes import (
     BY_RANK,
     BY_STATUS,
@@ -98,13 +99,13 @@ def test_stale_query_returns_the_same_records(shared, client):
 @pytest.mark.parametrize("reverse", [False, True])
 def test_groups_that_stop_early_omit_nothing(client, monkeypatch, reverse):
     everything, misfits = rows(client, reverse=reverse), rows(client, BY_STATUS, misfits=True, reverse=reverse)
-    whole_chunks = index_reads.iterate_chunks
+    whole_chunks = empty_ranges.iterate_with_tombstones
 
     def single_entries(*arguments, **named):
         for keys, entries in whole_chunks(*arguments, **named):
             yield from (([key], [entry]) for key, entry in zip(keys, entries, strict=True))
 
-    monkeypatch.setattr(index_reads, "iterate_chunks", single_entries)
+    monkeypatch.setattr(empty_ranges, "iterate_with_tombstones", single_entries)
     monkeypatch.setattr(index_queries, "_EXAMINED_ENTRIES", 1)
     monkeypatch.setattr(index_queries, "_MIN_GROUP_ENTRIES", 5)
     assert rows(client, reverse=reverse) == everything
@@ -180,6 +181,7 @@ def test_cursor_of_another_query_is_refused(client, other):
         ({"index": {"id": BY_RANK.id}, "start": b"t"}, "put start and end into the map"),
         ({"index": {"id": BY_RANK.id}, "prefix": b"t/{1}"}, "needs the prefix t/{"),
         ({"index": {"id": BY_RANK.id}, "cursor": b""}, "another query"),
+        ({"collection_keys": True}, "belongs to the query of an index"),
         ({"index": {"id": BY_STATUS.id, "equal": [b'"open"']}}, "needs the prefix t/{TAG}"),
         ({"index": {"id": BY_STATUS.id}, "prefix": b"t/{1}/"}, "needs the prefix t/{TAG}"),
         ({"index": {"id": BY_STATUS.id, "end": b'"%b"' % (b"x" * 257)}, "prefix": b"t/{1}"}, "shorten the bound"),
@@ -224,12 +226,12 @@ def test_head_of_a_queue_skips_the_deleted_entries_once(cluster, monkeypatch):
     def first_key(**bounds):
         return [*client.index_page(BY_RANK.id, "t/{", limit=1, **bounds).keys, None][0]
 
-    client, starts, whole_chunks = cluster.client("n1"), [], index_reads.iterate_chunks
+    client, starts, whole_chunks = cluster.client("n1"), [], empty_ranges.iterate_with_tombstones
     client.put_many(TICKETS)
     client.delete_many([*TICKETS][:50])
     assert [first_key(start="0"), first_key(equal=["null"])] == [[*TICKETS][50], None]
     monkeypatch.setattr(
-        index_reads, "iterate_chunks", lambda *arguments: starts.append(arguments[1]) or whole_chunks(*arguments)
+        empty_ranges, "iterate_with_tombstones", lambda *arguments, **named: starts.append(arguments[1]) or whole_chunks(*arguments, **named)
     )
     assert first_key(start="0") == [*TICKETS][50]
     assert sum(start.endswith(key[3:]) for start in starts for key in [*TICKETS][50:]) >= 1

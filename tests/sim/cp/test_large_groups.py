@@ -41,7 +41,8 @@ class Meter:
         self._monkeypatch = monkeypatch
         for engine in (LsmEngine, MemoryEngine):
             self._wrap(engine, "iterate", self._iterate)
-            self._wrap(engine, "iterate_chunks", lambda chunks, *_: (self._count(c, len(c[0])) for c in chunks))
+            for name in ("iterate_chunks", "iterate_with_tombstones"):
+                self._wrap(engine, name, lambda chunks, *_: (self._count(c, len(c[0])) for c in chunks))
         self._wrap(LsmEngine, "iterate_unindexed", self._iterate)
         self._wrap(time_search, "_records", lambda result, *_: self._count(result, len(result[0])))
         self._wrap(Memtable, "put", lambda result, table, keys, *_: self._count(result, len(keys)))

@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from functools import reduce
-from itertools import combinations
+from itertools import combinations, product
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 from uuid import UUID
 
@@ -29,7 +29,8 @@ from pydantic import (
 from kvbus import InvalidValue
 from kvbus.client.values.index_fields import index_field, value_json
 from kvbus.client.values.json_codec import JsonCodec
-from kvbus.core.indexes.definition import Definition
+from kvbus.core.indexes.definition import Definition, is_collection_key
+from kvbus.client.collection.keys import KeyFormat
 from kvbus.core.indexes.encoding import parse
 from kvbus.core.indexes.query import IndexQuery, position_range
 from kvbus_modes.cp.indexes.records import ENTRY, NO_EXPIRY, Index
@@ -273,3 +274,11 @@ def test_record_that_loads_only_with_ambiguous_aliases_is_a_misfit():
 def test_field_that_cannot_be_indexed_is_refused(name, error, message):
     with pytest.raises(error, match=message):
         index_on(JsonCodec(User), name)
+
+
+def test_node_and_collection_agree_on_the_keys_that_a_collection_writes():
+    pieces = [b"a", b"#", b"%", b" ", b"%20", b"%26", b"%0a", b"|", b"|7B", b"|7E", b"{", b"}", b"\xff", "é".encode()]
+    pieces += [b"%d" + b"0" * 20, b"%d1", b"%D" + b"0" * 20, b"%D" + b"9" * 20, f"%u{UUID(int=10)}".encode()]
+    rests = [b"".join(each) for length in range(4) for each in product(pieces, repeat=length)]
+    keys = KeyFormat("r/", hash_tag=False).decode_all([b"r/" + rest for rest in rests])
+    assert [*filter(is_collection_key, rests)] == [rest for rest, key in zip(rests, keys, strict=True) if key is not None]

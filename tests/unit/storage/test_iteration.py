@@ -11,7 +11,7 @@ pytest.importorskip("rocksdict")
 
 from kvbus.runtime.disk.os_disk import OsFolder
 from kvbus.sim.disk import MemoryDisk
-from kvbus.store.engine_ranges import iterate, iterate_chunks
+from kvbus.store.engine_ranges import iterate, iterate_chunks, iterate_with_tombstones
 from kvbus_storage import open_engine, open_lsm
 from kvbus_storage.options import EngineOptions
 from kvbus_storage.rocks.opening import open_rocks
@@ -57,6 +57,9 @@ def test_ranges_match_a_sorted_model(name, tmp_path):
                 chunks = [*iterate_chunks(reader, low, high, reverse=direction < 0)]
                 assert [pair for chunk in chunks for pair in zip(*chunk, strict=True)] == expected[::direction]
                 assert all(keys for keys, _ in chunks)
+                chunks = iterate_with_tombstones(reader, low, high, reverse=direction < 0)
+                pairs = [pair for chunk in chunks for pair in zip(*chunk, strict=True)]
+                assert [pair for pair in pairs if pair[1]] == expected[::direction]
         if step % 3:
             engine.commit()
         if step % 15 == 14:
