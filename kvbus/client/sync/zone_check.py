@@ -39,10 +39,10 @@ class ZoneCheck[T]:
 
     def _first(self, query: Query, at: int, *, reverse: bool) -> list[T]:
         """Return the first valid record with a time in the field ``at`` that the earlier fields select, if any."""
-        selection = {"equal": query.arguments["equal"][:at], "start": _EARLIEST, "end": None, "reverse": reverse}
-        cursor = None
+        arguments, cursor = query.arguments.copy(), None
+        arguments.update(equal=arguments["equal"][:at], start=_EARLIEST, end=None, reverse=reverse)
         while True:
-            page = self._stored.page(**query.arguments | selection, limit=_SAMPLE_KEYS, cursor=cursor)
+            page = self._stored.page(**arguments, limit=_SAMPLE_KEYS, cursor=cursor)
             for stored in page.values:
                 with suppress(InvalidValue):
                     return [self._codec.decode(None, stored)]

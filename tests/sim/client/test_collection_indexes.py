@@ -11,11 +11,11 @@ from pydantic import BaseModel
 
 from kvbus import BadRequest, IndexNotReady, InvalidValue, Unauthorized, Unreachable, Unsupported
 from kvbus.client.sync import listing
-from tests.sim.support.indexes import cp_cluster
-from tests.sim.support.old_members import run_old_version
 from kvbus.core.indexes.query import COLLECTION_KEYS
 from kvbus.core.topology.features import FEATURES
 from kvbus.wire import request_options
+from tests.sim.support.indexes import cp_cluster
+from tests.sim.support.old_members import run_old_version
 
 KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags", "value_bytes": 500_000},

@@ -5,9 +5,9 @@ import pytest
 from kvbus import BadRequest, IndexNotReady
 from kvbus.core.indexes.definition import Definition, Field
 from kvbus.core.topology.features import FEATURES, MOVING_BOUNDS
+from kvbus_modes.cp.indexes import empty_ranges
 from kvbus_modes.cp.indexes.builder import IndexBuilder
 from kvbus_modes.cp.requests import index_queries
-from kvbus_modes.cp.indexes import empty_ranges
 from tests.sim.support.indexes import (
     BY_RANK,
     BY_STATUS,
@@ -231,7 +231,9 @@ def test_head_of_a_queue_skips_the_deleted_entries_once(cluster, monkeypatch):
     client.delete_many([*TICKETS][:50])
     assert [first_key(start="0"), first_key(equal=["null"])] == [[*TICKETS][50], None]
     monkeypatch.setattr(
-        empty_ranges, "iterate_with_tombstones", lambda *arguments, **named: starts.append(arguments[1]) or whole_chunks(*arguments, **named)
+        empty_ranges,
+        "iterate_with_tombstones",
+        lambda *arguments, **named: starts.append(arguments[1]) or whole_chunks(*arguments, **named),
     )
     assert first_key(start="0") == [*TICKETS][50]
     assert sum(start.endswith(key[3:]) for start in starts for key in [*TICKETS][50:]) >= 1

@@ -27,10 +27,10 @@ from pydantic import (
 )
 
 from kvbus import InvalidValue
+from kvbus.client.collection.keys import KeyFormat
 from kvbus.client.values.index_fields import index_field, value_json
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.indexes.definition import Definition, is_collection_key
-from kvbus.client.collection.keys import KeyFormat
 from kvbus.core.indexes.encoding import parse
 from kvbus.core.indexes.query import IndexQuery, position_range
 from kvbus_modes.cp.indexes.records import ENTRY, NO_EXPIRY, Index
@@ -281,4 +281,6 @@ def test_node_and_collection_agree_on_the_keys_that_a_collection_writes():
     pieces += [b"%d" + b"0" * 20, b"%d1", b"%D" + b"0" * 20, b"%D" + b"9" * 20, f"%u{UUID(int=10)}".encode()]
     rests = [b"".join(each) for length in range(4) for each in product(pieces, repeat=length)]
     keys = KeyFormat("r/", hash_tag=False).decode_all([b"r/" + rest for rest in rests])
-    assert [*filter(is_collection_key, rests)] == [rest for rest, key in zip(rests, keys, strict=True) if key is not None]
+    assert [*filter(is_collection_key, rests)] == [
+        rest for rest, key in zip(rests, keys, strict=True) if key is not None
+    ]
