@@ -1,6 +1,7 @@
 """The commit of each release, from which the tests extract its code."""
 
 RELEASES = {
+    "0.12.0": "d26c7f47",
     "0.11.0": "e056fd26",
     "0.10.0": "7fd54223",
     "0.9.0": "6380b92f",
@@ -13,6 +14,6 @@ RELEASES = {
     "0.2.0": "ae043fd9",
     "0.1.0": "11d66297",
 }
-PREVIOUS_VERSION = "0.11.0"
+PREVIOUS_VERSION = "0.12.0"
 """The release from which a rolling upgrade starts."""
 PREVIOUS_RELEASE = RELEASES[PREVIOUS_VERSION]

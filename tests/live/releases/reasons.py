@@ -28,27 +28,7 @@ class Break(Reason):
         return super().explains(row, before, now) and self.text in listed_breaks()
 
 
-class ContextBreak(Break):
-    """A break after which a result differs only in having a context."""
-
-    def explains(self, row, before, now):
-        # The command line prints a context as text.
-        without = re.sub('"ctx": "(?:bytes|str)"', '"ctx": "NoneType"', now)
-        return super().explains(row, before, now) and before == without
-
-
-class DumpBreak(Break):
-    """A break after which the records of a dump differ only in naming their keyspace."""
-
-    def explains(self, row, before, now):
-        return super().explains(row, before, now) and before == re.sub(r', "dumped_from": "[^"]+"', "", now)
-
-
-REASONS = [
-    DumpBreak("kvbus dump", "", "", "Each record of a dump names its keyspace"),
-    ContextBreak("", "", "", "A write with the context of a CP reply is conditional"),
-    Break(r"bank: collection\.page\(", r'\{"items"', "raises BadRequest", "A page of one hash tag must be sorted"),
-]
+REASONS = []
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
 

@@ -159,9 +159,9 @@ def test_no_call_fails_during_a_rolling_upgrade_with_rebuilds_and_joins_in_both_
 
 
 @pytest.mark.slow
-def test_member_of_0_10_0_is_refused_with_its_upgrade_step(tmp_path):
-    step = "upgrade every member to 0.11.0 before you install a later version, or stop all nodes"
-    with old_cluster(tmp_path, RELEASES["0.10.0"]) as cluster:
+def test_member_of_0_11_0_is_refused_with_its_upgrade_step(tmp_path):
+    step = "upgrade every member to 0.12.0 before you install a later version, or stop all nodes"
+    with old_cluster(tmp_path, RELEASES["0.11.0"]) as cluster:
         cluster.stop("n1")
         cluster.launch("n1")
         wait_for(lambda: step in cluster.log("n1"), lambda: cluster.log("n1"), seconds=60, pause_seconds=0.2)

@@ -12,8 +12,6 @@ from kvbus.backup.steps import Sleep
 from kvbus.cli.backup.create import apply_keep
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
-from kvbus.core.history import RECOVERY
-from kvbus.core.topology.features import FEATURES
 from kvbus.errors import NoQuorum, Overloaded
 from kvbus.node.backup.handler import BackupHandler
 from kvbus.sim.disk import MemoryDisk
@@ -21,7 +19,6 @@ from kvbus.torture.swarm.backup_driver import SimulatedDriver
 from tests.sim.support.backups import perform
 from tests.sim.support.followed_cluster import FollowedCluster
 from tests.sim.support.node_requests import ask, order
-from tests.sim.support.old_members import run_old_version
 
 KEYS = [*"abcdefgh"]
 HOUR_MS = 3_600_000
@@ -308,25 +305,6 @@ def test_new_keyspace_gets_a_backup_and_a_dropped_one_keeps_its_last_mark(single
 def test_follower_names_a_keyspace_that_it_cannot_archive(single, keyspaces, warning):
     single.follow(keyspaces=keyspaces)
     assert [each[: len(warning)] for each in single.warnings] == [warning]
-
-
-def test_recovery_starts_with_the_first_backup_after_the_last_upgrade(tmp_path, monkeypatch):
-    old = run_old_version(monkeypatch, "n2", "n3", features=tuple(each for each in FEATURES if each != RECOVERY))
-    cluster = FollowedCluster(tmp_path)
-    cluster.put("early")
-    cluster.back_up()
-    cluster.follow()
-    assert [each.keyspaces["app"].cut for each in cluster.manifests] == [None]
-    assert cluster.warnings == ["the changes of app are archived once all members are upgraded; waiting"]
-    old.clear()
-    for name in ("n2", "n3"):
-        cluster.world.stop(name)
-        cluster.run(3)
-        cluster.world.start(name)
-        cluster.run(8)
-    cluster.put(*KEYS)
-    cluster.run(2)
-    assert (len(cluster.manifests), cluster.keys()) == (2, KEYS)
 
 
 def test_retention_keeps_the_changes_since_the_oldest_backup_and_the_last_object(single):

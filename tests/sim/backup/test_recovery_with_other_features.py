@@ -14,7 +14,6 @@ from kvbus.errors import Unauthorized
 from kvbus.sim.disk import MemoryDisk
 from kvbus.system.time_text import utc_text
 from tests.sim.support.node_requests import ask
-from tests.sim.support.old_members import run_old_version
 from tests.sim.support.recovery import HISTORY_MS, Site, latest_time, new_cluster
 from tests.unit.cli.invocation import init
 
@@ -25,9 +24,9 @@ FIRST = {"{a}saved": "1", "{a}changed": "1"}
 INTO_COPY = ("--ks", "app", "--into", "copy")
 
 
-def row(nodes=1, old_members=()):
+def row(nodes=1):
     def add(check):
-        ROWS.append(pytest.param(check, nodes, old_members, id=check.__name__))
+        ROWS.append(pytest.param(check, nodes, id=check.__name__))
         return check
 
     return add
@@ -222,27 +221,9 @@ def alerts(site, monkeypatch):
     assert site.state_at(utc_text(archived_ms)) == FIRST, "the time in the metric can be restored"
 
 
-@row(nodes=3, old_members=["n2", "n3"])
-def rolling_upgrade(site, monkeypatch):
-    old_backup = site.manifests[0].name
-    assert f"--at {old_backup}" in site.refusal("--until", site.moment(), *INTO_COPY)
-    site.old_members.clear()
-    for name in ("n2", "n3"):
-        site.world.kill(name)
-        site.world.start(name)
-        site.world.timeline.run(10)
-    site.back_up()
-    moment, expected = write(site, "2")
-    assert site.state_at(moment) == expected
-    site.restore("--at", old_backup, *INTO_COPY)
-    assert site.contents("copy") == {"{a}saved": "1"}
-
-
-@pytest.mark.parametrize(("check", "nodes", "old_members"), ROWS)
-def test_recovery_with(check, nodes, old_members, tmp_path, monkeypatch):
-    old_members = run_old_version(monkeypatch, *old_members)
+@pytest.mark.parametrize(("check", "nodes"), ROWS)
+def test_recovery_with(check, nodes, tmp_path, monkeypatch):
     site = Site(new_cluster(nodes), tmp_path, monkeypatch)
-    site.old_members = old_members
     site.client.put("{a}saved", "1")
     site.back_up()
     site.client.put("{a}changed", "1")

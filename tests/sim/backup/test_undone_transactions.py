@@ -5,7 +5,6 @@ from contextlib import nullcontext
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
-from kvbus.core.topology.features import FEATURES, RESTORED_TAGS
 from tests.sim.support.saved_keyspace import SavedKeyspace
 from tests.sim.support.switches import cluster, switch
 
@@ -170,12 +169,3 @@ def test_restore_of_a_tag_keeps_the_ids_of_other_tags(repetition):
     assert repeat("ben").replayed
     with pytest.raises(PossiblyUndone):
         repeat("anna")
-
-
-def test_record_has_no_tag_while_a_member_lacks_the_feature(monkeypatch):
-    monkeypatch.delitem(FEATURES, RESTORED_TAGS)
-    world, saved, client = tenants(3)
-    saved.restore(tag=b"anna")
-    assert [each.selection for each in world.topology.state.restores] == [(b"", b"")]
-    assert RESTORED_TAGS not in world.topology.state.features
-    assert client.get("cart/{ben}").value == b"70"

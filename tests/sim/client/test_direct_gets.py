@@ -13,7 +13,6 @@ from kvbus.client.machine.node_selection import NodeLinks, Reason
 from kvbus.config.data_centres import Sites
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.links import Links
-from kvbus.core.topology.features import DIRECT_OPTIONS, FEATURES
 from kvbus.errors import ClientError, RequestTimeout, Unsupported, WrongType
 from kvbus.sim import network
 from kvbus.sim.client import SimClient
@@ -152,15 +151,6 @@ def test_direct_get_returns_the_same_ttls_and_collections_as_a_coordinator(mode,
 def test_coordinator_refuses_any_type_in_an_untyped_keyspace(mode):
     with pytest.raises(Unsupported, match="only typed keyspaces"):
         Cluster(mode).connect().get(b"k", any_type=True)
-
-
-def test_get_with_a_ttl_uses_a_coordinator_while_a_member_would_refuse_the_option(monkeypatch):
-    monkeypatch.delitem(FEATURES, DIRECT_OPTIONS)
-    world = Cluster("cp")
-    client = world.connect()
-    assert client.get(b"k", with_ttl=True).ttl_ms is None
-    client.get(b"k")
-    assert world.ops == ["get", *DIRECT]
 
 
 @both_modes

@@ -21,6 +21,7 @@ from kvbus import (
 )
 from kvbus.client.jobs import head
 from kvbus.client.jobs.records import HEADER_BYTES
+from kvbus.cluster import change_requests
 
 KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags"},
@@ -315,7 +316,9 @@ async def test_worker_survives_an_outage_while_it_waits_and_while_it_acknowledge
 
 @pytest.mark.asyncio
 @pytest.mark.kvbus(mode="sim", nodes=3, keyspaces=KEYSPACES)
-async def test_worker_waits_for_the_member_that_the_first_index_needs(kvbus_cluster):
+async def test_worker_waits_for_the_member_that_the_first_index_needs(kvbus_cluster, monkeypatch):
+    """A node of version 0.12.0 creates a cluster's first index only while all members are connected."""
+    monkeypatch.setattr(change_requests, "REQUIRED", ())
     async with kvbus_cluster.async_client() as client:
         queue = numbers(client)
         await queue.put(1)

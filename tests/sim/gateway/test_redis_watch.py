@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.sim.support.old_members import run_old_version
 from tests.sim.support.redis_gateway import simulated_cluster, simulated_gateway
 from tests.sim.support.redis_replies import OK, Fails
 
@@ -208,14 +207,3 @@ def test_command_that_depends_on_a_ttl_runs_again_after_a_touch(gateway, python,
     gateway.client.before["txn"] = lambda: python.touch("k", 900_000)
     assert not isinstance(redis(*command), str)
     assert max(redis.pipeline("TTL k", "TTL j")) == 900
-
-
-def test_only_the_watch_of_a_missing_key_fails_while_a_member_is_old(monkeypatch):
-    run_old_version(monkeypatch, "n3")
-    with simulated_gateway(simulated_cluster(3), node="n1") as gateway:
-        redis = gateway.connect("typed")
-        assert redis.pipeline("SET a 1 EX 90", "RENAME a b", "SETNX c 1", "DEL c") == [OK, OK, 1, 1]
-        assert redis("WATCH b") == OK
-        assert not is_aborted(redis)
-        replies = redis.pipeline("WATCH k", "MULTI", "EXEC")
-        assert replies == [Fails("not supported by n3; upgrade kvbus"), OK, Fails("^EXECABORT")]

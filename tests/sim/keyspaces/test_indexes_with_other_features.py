@@ -36,7 +36,6 @@ from tests.sim.support.indexes import (
     wait_for_index,
 )
 from tests.sim.support.node_requests import ask, concurrently, refusal
-from tests.sim.support.old_members import run_old_version
 from tests.sim.support.rebalancing import corrupt
 from tests.sim.support.restarts import restart
 from tests.sim.support.saved_keyspace import SavedKeyspace
@@ -485,27 +484,16 @@ def test_index_beside_another_feature(feature, nodes, monkeypatch):
         feature(cluster, cluster.client(), monkeypatch)
 
 
-def test_first_index_needs_all_members_upgraded_and_old_versions_cannot_return(monkeypatch):
-    old = run_old_version(monkeypatch, "n3")
-    with cp_cluster(3) as cluster:
-        client = cluster.client("n1")
-        with pytest.raises(Unsupported, match="upgrade kvbus on n3"):
-            add_index(client)
-        cluster.kill("n3")
-        cluster.sleep(5)
-        with pytest.raises(Unsupported, match="start, reconnect or force-remove n3"):
-            add_index(client)
-        old.clear()
-        cluster.start("n3")
-        cluster.sleep(5)
-        build_index(cluster)
-        old.add("n3")
-        restart(cluster.world, "n3")
-        assert not cluster.world.processes["n1"].node.links.reachable() >> 2 & 1
-
-
 def test_file_cannot_define_indexes(tmp_path):
     file = tmp_path / "node.toml"
     file.write_text('[node]\nname = "n1"\ndata_dir = "d"\n[keyspaces.k]\nmode = "cp"\nindexes = []\n')
     with pytest.raises(ConfigError, match="indexes"):
         load_config(file, {})
+
+
+def test_first_index_needs_only_a_majority():
+    with cp_cluster(3) as cluster:
+        cluster.kill("n3")
+        cluster.sleep(5)
+        build_index(cluster)
+        assert "indexes" in cluster.world.processes["n1"].node.topology.state.features

@@ -2,9 +2,7 @@
 
 import pytest
 
-from kvbus import BadRequest, TxnConflict, Unsupported
-from kvbus.wire import request_options
-from tests.sim.support.old_members import run_old_version
+from kvbus import BadRequest, TxnConflict
 from tests.sim.support.transaction_cluster import cluster, leader
 
 
@@ -78,18 +76,6 @@ def test_expiry_time_of_a_read_holds_until_a_touch(world, node, ttl_ms):
 def test_further_condition_needs_a_fitting_revision_in_expect(world, expect, name):
     with world.client() as client, pytest.raises(BadRequest, match=f"an item of {name} must be .* in expect"):
         client.txn(expect=expect, **{name: {"k": 0}})
-
-
-@pytest.mark.parametrize(("revision", "name"), [(0, "missing_since"), (1, "expect_expiry")])
-def test_older_member_makes_the_call_fail_with_the_upgrade(monkeypatch, revision, name):
-    run_old_version(monkeypatch, "n3")
-    client, conditions = cluster().client("n1"), {"expect": {"k": revision}, name: {"k": 0}}
-    with pytest.raises(Unsupported, match="not supported by n3; upgrade kvbus"):
-        client.txn(**conditions)
-    monkeypatch.setitem(request_options._FIELDS, "txn", request_options._FIELDS["txn"] - {name})
-    with pytest.raises(Unsupported, match="upgrade kvbus on all members"):
-        client.txn(**conditions)
-    assert client.txn(put={"k": "v"}, **{name: {}}).rev
 
 
 @pytest.mark.parametrize(("before_ms", "after_ms"), [(30_000, 900_000), (None, 900_000), (30_000, None)])

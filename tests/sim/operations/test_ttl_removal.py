@@ -3,12 +3,9 @@
 import pytest
 
 from kvbus.core.keyspace import Keyspace
-from kvbus.errors import Unsupported
 from kvbus.sim.client import SimClient
-from kvbus.wire import request_options
 from tests.sim.support.node_requests import concurrently
-from tests.sim.support.old_members import run_old_version
-from tests.sim.support.touch_cluster import KEYSPACES, cluster
+from tests.sim.support.touch_cluster import KEYSPACES
 from tests.sim.support.worlds import settled_world
 
 TYPED = {f"typed_{mode}": Keyspace(name=f"typed_{mode}", mode=mode, typed=True) for mode in ("ap", "cp")}
@@ -69,16 +66,3 @@ def test_outdated_revision_keeps_the_ttl(five):
     assert not client.touch(b"k", None, rev=first)
     assert client.get(b"k", with_ttl=True).ttl_ms is not None
     assert client.touch(b"k", None, rev=second)
-
-
-def test_older_member_makes_the_call_fail_with_the_upgrade(monkeypatch):
-    run_old_version(monkeypatch, "n3")
-    client = cluster().client("n1")
-    client.put(b"k", b"v", ttl_ms=60_000)
-    with pytest.raises(Unsupported, match="not supported by n3; upgrade kvbus"):
-        client.touch(b"k", None)
-    # The node that receives the request does not know the field either.
-    monkeypatch.setitem(request_options._FIELDS, "touch", request_options._FIELDS["touch"] - {"persist"})
-    with pytest.raises(Unsupported, match="upgrade kvbus on all members"):
-        client.touch(b"k", None)
-    assert client.get(b"k", with_ttl=True).ttl_ms is not None

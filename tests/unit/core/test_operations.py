@@ -69,7 +69,7 @@ def test_options_that_the_oldest_supported_version_lacks_are_gated():
     gated = {name for feature in FEATURES.values() for name in feature.options}
     assert set(MODE_OPTIONS) - gated == {
         "r", "w", "pr", "pw", "cl", "ttl_ms", "expires_at_ms", "keep_ttl", "receipt", "explain", "stale",
-        "canonical",
+        "canonical", "persist", "missing_since", "expect_expiry",
     }  # fmt: skip
 
 

@@ -235,7 +235,7 @@ def test_incompatible_node_is_fenced_only_by_a_member_that_it_has_met(own, hello
 @pytest.mark.parametrize("missing", REQUIRED)
 def test_member_before_the_oldest_version_is_refused_with_its_upgrade_step(missing):
     hello = {"features": tuple(each for each in REQUIRED if each != missing), "agreement": "other"}
-    assert_outcome(receiver(), hello, Refusal("upgrade every member to 0.11.0", fences=True, fences_receiver=True))
+    assert_outcome(receiver(), hello, Refusal("upgrade every member to 0.12.0", fences=True, fences_receiver=True))
 
 
 CP, AP = (Keyspace(name="orders", mode=mode) for mode in ("cp", "ap"))
