@@ -263,6 +263,31 @@ def test_keep_spares_the_last_backup_of_each_keyspace_from_before_a_loss():
     assert (deleted, [*spared.values()]) == ([older.name, salvage.name], [[whole.name, partial.name]])
 
 
+def test_only_the_first_complete_backup_after_a_loss_is_in_doubt():
+    later = [after_loss(7, backup(at, is_degraded=at == 2)) for at in (2, 3, 4)]
+    catalog = Catalog([backup(1), *later])
+    assert [bool(catalog.shortfall(each, ())) for each in catalog.manifests] == [False, True, True, False]
+
+
+def test_selection_is_in_doubt_only_if_it_lacks_a_keyspace_that_may_still_exist():
+    partial = replace(backup(5, default=1), selection=("default",))
+    with_bank = backup(1, default=1, bank=1)
+    assert "lacks bank" in Catalog([with_bank, partial]).shortfall(partial, ())
+    assert Catalog([with_bank, backup(2), partial]).shortfall(partial, ()) == ""
+    assert Catalog([backup(1, "xyz", bank=1), partial]).shortfall(partial, ()) == ""
+
+
+@pytest.mark.parametrize(("keys", "is_ambiguous"), [(100, True), (0, False)])
+def test_time_is_ambiguous_if_the_target_has_an_earlier_backup_with_keys(keys, is_ambiguous):
+    chosen = backup(3, "x")
+    assert bool(Catalog([backup(1, default=keys), chosen]).ambiguity_of_time(chosen, "a", NOW_MS)) is is_ambiguous
+
+
+def test_own_backup_counts_although_the_base_of_a_time_precedes_it():
+    chosen = backup(1, "x")
+    assert Catalog([chosen, backup(2), backup(3, "x", is_degraded=True)]).ambiguity_of_time(chosen, "a", NOW_MS, 4)
+
+
 def test_a_loss_in_another_cluster_names_no_backup():
     new = after_loss(7, backup(5))
     assert Catalog([backup(1, "xyz"), new]).before_losses(new) == []
