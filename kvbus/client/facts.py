@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import NotRequired, TypedDict, cast
 
 from kvbus.core.capabilities import Capabilities, keeps_siblings, keyspace_capabilities
-from kvbus.errors import UnknownKeyspace, Unsupported
+from kvbus.errors import UnknownKeyspace
 
 type _Fields = Mapping[str, object]
 _QUOTED_CHARACTERS = 64
@@ -87,8 +87,6 @@ class ClusterFacts:
     @property
     def time_ms(self) -> int | None:
         """The cluster time of the reply, in milliseconds since 1970, or None if the node does not know it yet."""
-        if "time_ms" not in self._hello:
-            raise Unsupported("a node runs version 0.11.0, which does not report the cluster time; upgrade all nodes")
         time_ms = cast("float | None", self._hello["time_ms"])
         return None if time_ms is None else int(time_ms)
 

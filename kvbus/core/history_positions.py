@@ -5,7 +5,8 @@ the indexes of the undone ones, and a reader that continued from its index would
 checksum of its *anchor*, which is the newest record up to its index. The checksum still matches if the rollback has
 undone no change before the position, and has put no new one there.
 
-Version 0.11.0 knows only positions without an anchor. They have the low bits of the history's start time instead.
+A position without an anchor has the low bits of the history's start time instead. A new feed gets one for an index that
+the node has not applied yet, and the stored cursors of version 0.11.0 have no others.
 """
 
 from struct import pack

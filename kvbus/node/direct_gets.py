@@ -11,7 +11,6 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.locator import Locator
 from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology.features import DIRECT_OPTIONS
 from kvbus.core.typed.values import PLAIN, decode_value
 from kvbus.ports.direct_reader import DirectReader, Redirect
 from kvbus.ports.mode import Mode, ModeContext
@@ -49,10 +48,6 @@ class DirectGetHandler:
             name: {dc: reader.quorum_size(locator.keyspace, dc) for dc in dcs}
             for name, (locator, reader) in self._served.items()
         }
-
-    def takes_options(self) -> bool:
-        """Return whether every member accepts ``with_ttl`` and ``any_type`` in a direct get."""
-        return self._context.all_support(DIRECT_OPTIONS)
 
     def step(self, tick: Tick, is_serving: bool, out: Effects) -> None:
         """Reply to the tick's direct gets. The modes must have processed the tick's other input."""

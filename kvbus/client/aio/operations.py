@@ -27,7 +27,7 @@ from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text
 from kvbus.client.api.scan import Columns, Scan, ScanPage
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, TxnReply, UpdateReply
-from kvbus.errors import BadRequest, ClientError
+from kvbus.errors import ClientError
 
 
 class AsyncOperations(AsyncDriver):
@@ -737,12 +737,7 @@ class AsyncOperations(AsyncDriver):
 
     async def _next_page(self, scan: Scan, meanwhile: Callable[[], None] | None) -> Columns:
         request = scan.next_page(FutureOperation)
-        try:
-            reply = await (self._start(request) if meanwhile is None else self._overlap(request, meanwhile))
-        except BadRequest as error:
-            if not scan.falls_back(error):
-                raise
-            reply = await self._start(scan.next_page(FutureOperation))
+        reply = await (self._start(request) if meanwhile is None else self._overlap(request, meanwhile))
         page = scan.read_page(reply)
         if scan.reread_options is None:
             return page

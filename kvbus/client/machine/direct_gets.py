@@ -103,7 +103,7 @@ class DirectGets:
         (keyspace, _, options, _), key, seconds = get.params, get.key, get.deadline - now
         if get.tries or not key or len(key) > _MAX_KEY_BYTES or seconds < _MIN_DEADLINE_SECONDS:
             return []
-        if options and not (table.has_direct_options and _OPTIONS.issuperset(options)):
+        if options and not _OPTIONS.issuperset(options):
             return []
         first, raft_group = coordinator, None
         if keyspace in table.raft_keyspaces:

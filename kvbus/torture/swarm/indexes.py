@@ -43,7 +43,6 @@ class IndexedTickets:
 
     def start(self, end: float) -> None:
         """Write, query and rebuild until the virtual time ``end``."""
-        # The first index needs all members, so it must not wait until the faults have begun.
         self._add_indexes(end)
         self._load(end)
         self._run_clients(end)

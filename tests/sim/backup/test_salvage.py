@@ -165,7 +165,9 @@ def test_cl_one_takes_a_complete_backup_while_a_majority_is_left():
 
 
 def test_survivor_whose_mode_has_no_salvage_is_named_instead_of_being_counted_as_empty():
-    found = Survey(1, {"n1": {"exportable": {"cp": []}, "remains": {}}}, {"n2": NoQuorum("down")}, (), 3)
+    found = Survey(
+        1, {"n1": {"exportable": {"cp": []}, "remains": {}, "accepted": True}}, {"n2": NoQuorum("down")}, (), 3
+    )
     backup = Backup(BackupOptions(run_id=b"run", allows_stale=True), lambda done, total: None)
     with pytest.raises(Unsupported, match=r"n1 cannot export .* with --ks"):
         next(backup._salvage(["bank"], "cp", found))

@@ -16,7 +16,6 @@ from kvbus.client.api.feed import ChangeFeed
 from kvbus.client.machine.watches import Watches
 from kvbus.node.watch import feed, handler
 from kvbus.runtime.metrics import _keyspace_metrics
-from kvbus.wire import request_options
 from tests.feed_guide import ADD_KEYSPACE, PROGRAM
 from tests.sim.support.feeds import HISTORY_MS, Consumer, cluster_with_history, history_keys, set_history
 from tests.sim.support.node_requests import ask, refusal
@@ -147,12 +146,6 @@ def test_cursor_for_other_raft_groups_is_replaced(single):
     consumer = Consumer(single, "{a}")
     with cluster_with_history(1, placement="keys") as consumer.cluster:
         assert consumer.loss() == "replaced"
-
-
-def test_node_without_feeds_is_named(single, monkeypatch):
-    monkeypatch.setitem(request_options._FIELDS, "watch", request_options._FIELDS["watch"] - {"after", "origin"})
-    with pytest.raises(Unsupported, match="has no change feeds; upgrade"):
-        single.client().changes()
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from kvbus.client.api.watch import NodeWatch
 from kvbus.core.keyspace import Keyspace
 from kvbus.node.watch import handler
 from kvbus.testing.harness.simulated import SimulatedCluster
-from kvbus.wire import client_requests, request_options
+from kvbus.wire import client_requests
 
 PAGE_KEYS, SLICE_KEYS, BULK_KEYS, SHORT_TTL_MS = 20, 22, 50, 300
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
@@ -51,15 +51,6 @@ def pages(monkeypatch):
     replies, read_page = [], Scan.read_page
     monkeypatch.setattr(Scan, "read_page", lambda scan, reply: (replies.append(reply), read_page(scan, reply))[1])
     return replies
-
-
-@pytest.fixture
-def old_nodes(monkeypatch):
-    """Let the nodes refuse the fields that version 0.11.0 does not know."""
-    for op in ("scan", "watch"):
-        monkeypatch.setitem(request_options._FIELDS, op, request_options._FIELDS[op] - {"bulk", "count"})
-    monkeypatch.setitem(request_options._PLAIN, "scan", request_options._PLAIN["scan"] - {"bulk", "count"})
-    monkeypatch.setitem(request_options._WITH_CONTEXT, "scan", request_options._PLAIN["scan"])
 
 
 def simulated(mode, nodes=1, **settings):
@@ -175,18 +166,6 @@ async def test_watch_takes_values_revisions_and_ttls_from_the_pages(monkeypatch)
                 assert not read_keys
                 later = [(await anext(changes))[:2] for _ in range(2)]
                 assert later == [(None, ()), (keys[0], [])]
-
-
-@MODES
-@pytest.mark.usefixtures("old_nodes")
-@pytest.mark.asyncio
-async def test_client_uses_ordinary_pages_on_nodes_without_bulk_pages(pages, mode):
-    with simulated(mode) as cluster:
-        expected = filled(client := cluster.client("n1"))
-        assert (dict(records(client).items()), records(client).count()) == (expected, len(expected))
-        async with cluster.async_client() as other, records(other).mirror() as mirror:
-            assert mirror.copy() == {key: value async for key, value in records(other)} == expected
-    assert max(len(page["keys"]) for page in pages) == PAGE_KEYS
 
 
 @MODES

@@ -11,7 +11,6 @@ from kvbus.client.api.options import RequestParams
 from kvbus.client.url import parse_url, split_options
 from kvbus.errors import BadRequest, ConfigError, Conflict, NoQuorum, Overloaded, RequestTimeout, TooLarge, Unsupported
 from kvbus.sim.client import SimClient
-from kvbus.wire import request_options
 from kvbus.wire.cbor import decode_map
 from tests.sim.support.node_requests import ask, refusal
 from tests.sim.support.worlds import settled_world
@@ -184,13 +183,6 @@ def test_lost_reply_to_a_retirement_does_not_report_a_refused_write_as_applied(w
     with pytest.raises(Conflict):
         faulty.client.cas(key, "mine", rev=0)
     assert retirements
-
-
-def test_node_that_knows_no_marks_still_applies_a_repeated_transaction_once(world, key, monkeypatch):
-    monkeypatch.setitem(request_options._FIELDS, "txn", request_options._FIELDS["txn"] - {"mark"})
-    faulty = Faulty(world, "keys")
-    faulty._shell.loses_reply = lambda body: decode_map(body).get("rev") and not decode_map(body).get("replayed")
-    assert faulty.client.txn(put={key: "mine"}, id="id").rev == faulty.other.get(key).rev
 
 
 @pytest.mark.parametrize("fields", [{"mark": b"m"}, *({"once": b"id", "mark": each} for each in (b"", "m", b"m" * 17))])

@@ -1,13 +1,11 @@
 """A CP scan needs few round trips, and it returns every write that was acknowledged before it began."""
 
 from collections import Counter
-from dataclasses import replace
 
 import pytest
 
 from kvbus.plugins import mode_plugin
 from kvbus_modes.cp import frames
-from kvbus_modes.cp.requests import dispatch, engine_reads
 from tests.sim.support.bench import Bench
 from tests.sim.support.single_group import one_group
 
@@ -60,14 +58,6 @@ def test_scan_sends_one_request_for_each_group_without_a_local_replica():
 @pytest.mark.parametrize("limit", [1, 7, 13, 200])
 def test_pages_return_each_key_once(limit):
     assert scan(loaded(6), 0, limit=limit) == KEYS
-
-
-def test_scan_works_with_leaders_that_read_one_partition_per_request(monkeypatch):
-    def read_as_earlier_version(engine, request, wall_ms):
-        return engine_reads.read_from_engine(engine, replace(request, partitions=1), wall_ms)
-
-    monkeypatch.setattr(dispatch, "read_from_engine", read_as_earlier_version)
-    assert scan(loaded(6), 0, limit=7) == KEYS
 
 
 def test_lagging_follower_returns_the_latest_write():

@@ -1,4 +1,4 @@
-"""Every kind of forwarded request has an encoding that version 0.11.0 reads."""
+"""Every kind of forwarded request has an encoding that version 0.12.0 reads."""
 
 import pytest
 
@@ -28,8 +28,7 @@ def payload(kind, keys, second, third, number):
     ("group_request", "frame_kind", "rows"),
     [
         (Gets(*COMMON, [b"a", b"b"]), 0x23, ("get", [b"a", b"b"], [None, None], [None, None], 0)),
-        (Gets(*COMMON, [b"a"], True), 0x23, ("get", [b"a"], [b"life"], [None], 0)),
-        (Gets(*COMMON, [b"a"], True, True), 0x23, ("get", [b"a"], [b"life"], [b"at"], 0)),
+        (Gets(*COMMON, [b"a"], True), 0x23, ("get", [b"a"], [b"life"], [b"at"], 0)),
         (Scan(*COMMON, b"a", b"p", 10, 4), 0x23, ("scan", [b"a"], [b"p"], [b"10"], 3)),
         (OrderedScan(*COMMON, b"a", b"z", 5, False), 0x23, ("scan", [b"a"], [b"z"], [b">5"], 0)),
         (OrderedScan(*COMMON, b"a", b"z", 5, True), 0x23, ("scan", [b"a"], [b"z"], [b"<5"], 0)),
@@ -55,10 +54,6 @@ def test_a_request_has_its_released_encoding(group_request, frame_kind, rows):
     assert pack_forward(group_request, 900, True) == (frame_kind, payload(*rows))
     assert read_forward(payload(*rows)) == (group_request, True)
     assert result_count(group_request) == len(rows[1])
-
-
-def test_scan_limit_may_have_the_plus_sign_of_version_0_11_0():
-    assert read_forward(payload("scan", [b"a"], [b"p"], [b"+10"], 3)) == (Scan(*COMMON, b"a", b"p", 10, 4), True)
 
 
 @pytest.mark.parametrize(

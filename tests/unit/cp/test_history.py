@@ -7,7 +7,7 @@ import pytest
 from kvbus.consensus.messages import AppendResponse, HeartbeatResponse
 from kvbus.core.backup.changes import ExportedChanges, Position
 from kvbus.core.history import RECOVERY, HistoryPage
-from kvbus.core.history_positions import is_anchored
+from kvbus.core.history_positions import index_of, is_anchored, position_of
 from kvbus.core.keyspace import Keyspace
 from kvbus.errors import CorruptionError, HistoryLost, NoQuorum
 from kvbus_modes.cp.change_export import ChangeExport
@@ -39,7 +39,6 @@ class Leader:
             engine=self.engine,
             topology=topology,
             keyspaces={"default": KEYSPACE, "other": OTHER},
-            all_support=lambda feature: True,
             upper_bound_ms=lambda wall_ms: None,
             confirmed_ms=lambda wall_ms: wall_ms - self.unconfirmed_ms,
         )
@@ -125,10 +124,9 @@ def test_record_stays_until_its_retention_has_certainly_passed():
     assert (leader.keys(), leader.marker().floor) == ([], leader.group.log.last_index - 1)
 
 
-@pytest.mark.parametrize(("is_supported", "error_ms"), [(True, 5000), (False, 0)])
-def test_record_has_the_latest_possible_time_if_every_replica_records_that(is_supported, error_ms):
-    leader = recording()
-    leader.context.upper_bound_ms, leader.context.all_support = lambda time_ms: time_ms + 5000, lambda _: is_supported
+def test_record_has_the_latest_possible_time():
+    leader, error_ms = recording(), 5000
+    leader.context.upper_bound_ms = lambda time_ms: time_ms + error_ms
     for value in (b"value", None):
         entry = Change([HEAD + b"key"], [value], [None], leader.wall_ms).encode()
         leader.replica.propose(*leader.histories.stamp([entry], leader.wall_ms))
@@ -293,13 +291,11 @@ def test_position_outlasts_a_restart_after_a_leader_of_0_11_0_has_removed_its_re
     assert leader.read(position) == ([], position)
 
 
-def test_position_gains_its_anchor_when_all_members_know_anchors_and_then_keeps_it():
-    leader, position, anchored = with_writes(1), None, []
-    for is_supported in (False, False, True, False):
-        leader.context.all_support = lambda feature, answer=is_supported: answer
-        position = leader.read(position)[1]
-        anchored.append(is_anchored(position))
-    assert anchored == [False, False, True, True]
+def test_stored_position_without_an_anchor_continues_and_gains_one():
+    leader = with_writes(1)
+    anchored = leader.read(None)[1]
+    stored = position_of(index_of(anchored), leader.marker().started_ms, None)
+    assert (is_anchored(stored), is_anchored(anchored), leader.read(stored)[1]) == (False, True, anchored)
 
 
 def test_replica_that_is_behind_a_position_returns_it_unchanged():
