@@ -99,25 +99,25 @@ def test_condition_with_an_extension_of_another_length_is_a_conflict():
     assert evaluated(request, make_record(7, b"v", 0))[1] == (0, CONFLICT)
 
 
-def remove(recent, first, *keys):
+def remove(recent, first, *keys, group_id=0):
     """Apply one deletion for each key, together."""
-    recent.advance(first, first + len(keys) - 1)
-    recent.add([deletion([key], NOW_MS) for key in keys], set(keys))
+    recent.advance(group_id, first, first + len(keys) - 1)
+    recent.add(group_id, [deletion([key], NOW_MS) for key in keys], set(keys))
 
 
 def test_each_removal_has_the_index_of_its_last_entry():
     recent = RecentRemovals()
     remove(recent, 1, b"a", b"b", b"a", b"c")
     remove(recent, 5, b"d")
-    recent.advance(6, 9)
-    assert [recent.latest(9, key) for key in (b"a", b"b", b"c", b"d", b"never")] == [3, 2, 4, 5, 0]
+    recent.advance(0, 6, 9)
+    assert [recent.latest(0, 9, key) for key in (b"a", b"b", b"c", b"d", b"never")] == [3, 2, 4, 5, 0]
 
 
 def test_key_that_an_entry_names_without_removing_it_is_not_remembered():
     recent = RecentRemovals()
-    recent.advance(1, 2)
-    recent.add([deletion([b"a", b"written again"], NOW_MS), b""], {b"a"})
-    assert (recent.latest(2, b"a"), recent.latest(2, b"written again")) == (1, 0)
+    recent.advance(0, 1, 2)
+    recent.add(0, [deletion([b"a", b"written again"], NOW_MS), b""], {b"a"})
+    assert (recent.latest(0, 2, b"a"), recent.latest(0, 2, b"written again")) == (1, 0)
 
 
 def test_skipped_entries_may_have_removed_every_key(monkeypatch):
@@ -125,11 +125,11 @@ def test_skipped_entries_may_have_removed_every_key(monkeypatch):
     recent = RecentRemovals()
     remove(recent, 1, b"a", b"b")
     remove(recent, 3, b"c")
-    assert recent.latest(7, b"never") == 7
+    assert recent.latest(0, 7, b"never") == 7
     remove(recent, 8, b"d")
-    assert [recent.latest(8, key) for key in (b"a", b"c", b"d", b"never")] == [7, 7, 8, 7]
+    assert [recent.latest(0, 8, key) for key in (b"a", b"c", b"d", b"never")] == [7, 7, 8, 7]
     remove(recent, 9, b"e")
-    assert recent.latest(9, b"never") == 7
+    assert recent.latest(0, 9, b"never") == 7
 
 
 def test_forgotten_removals_count_for_every_key(monkeypatch):
@@ -137,6 +137,17 @@ def test_forgotten_removals_count_for_every_key(monkeypatch):
     recent, floors = RecentRemovals(), []
     for index in range(1, 11):
         remove(recent, index, b"%d" % index)
-        floors.append(floor := recent.latest(index, b"never"))
-        assert all(recent.latest(index, b"%d" % each) == max(each, floor) for each in range(1, index + 1))
+        floors.append(floor := recent.latest(0, index, b"never"))
+        assert all(recent.latest(0, index, b"%d" % each) == max(each, floor) for each in range(1, index + 1))
     assert floors == [0, 0, 0, 0, 0, 3, 3, 3, 6, 6]
+
+
+def test_groups_share_one_limit_and_forget_only_their_own_removals(monkeypatch):
+    monkeypatch.setattr(removals, "REMEMBERED_KEYS", 3)
+    recent, idle_group = RecentRemovals(), 9
+    recent.advance(idle_group, 1, 5)
+    for group_id in range(6):
+        remove(recent, 1, b"a", group_id=group_id)
+        recent.advance(group_id, 2, 5)
+    assert [recent.latest(group_id, 5, b"never") for group_id in (*range(6), idle_group)] == [1, 1, 1, 0, 0, 0, 0]
+    assert [recent.latest(group_id, 5, b"a") for group_id in range(6)] == [1] * 6

@@ -1,6 +1,5 @@
 """A leader evaluates each write on the records that its log, including the writes before it, produces."""
 
-from collections import defaultdict
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -43,7 +42,7 @@ class Leader:
         limits = SimpleNamespace(transaction_bytes=1 << 20, collection_bytes=1 << 20)
         receipt_keys = ReceiptKeys(1, stored_hours=partial(stored_hours, self.replica.engine))
         self.topology = SimpleNamespace(restores={}, placements={})
-        removals = defaultdict(RecentRemovals)
+        removals = RecentRemovals()
         self.builder = ProposalBuilder(self.replica.engine, self.topology, receipt_keys, lambda space: limits, removals)
 
     def propose(self, *requests, time_ms=NOW_MS):
