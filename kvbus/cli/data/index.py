@@ -17,6 +17,7 @@ from kvbus.cli.options import DEFAULT_DEADLINE_MS, DeadlineOption, KeyspaceOptio
 from kvbus.cli.output import Output, print_json, print_result, print_rows, print_stderr, report_errors
 from kvbus.cli.status.indexes import draw_indexes, index_reports
 from kvbus.cli.status.survey import FAILED_MEMBER_MS, survey_cluster
+from kvbus.cli.tag_spellings import check_empty_result, has_keys
 from kvbus.client import ScanEntry
 from kvbus.client.api.index_pages import IndexPage
 from kvbus.client.api.timer import Timer
@@ -137,6 +138,13 @@ def query(
             "stale": stale,
         }
         pages = [*_pages(StoredIndex(connection.client, Timer(monotonic, sleep), ks, definition), arguments, limit)]
+        if not any(page.counted for page in pages):
+            check_empty_result(
+                tag,
+                lambda each: has_keys(
+                    connection.client, definition.prefix + each + b"}", each, stale=stale, deadline_ms=deadline_ms
+                ),
+            )
     if count:
         total = sum(page.counted for page in pages)
         print_result(output, {"count": total}, str(total))

@@ -42,6 +42,25 @@ def test_dump_and_delete_select_one_tenant_in_all_collections(client):
     assert "no key in default has the hash tag {acme}" in kvbus("dump", "--tag", "acme", code=3)
 
 
+@pytest.mark.parametrize(("text", "spelling"), [("42", "[42]"), (UUID(int=1).hex, [*TENANTS][-1])])
+def test_string_tag_fails_if_only_its_integer_or_uuid_has_keys(client, text, spelling):
+    assert "deleted 2 keys" in kvbus("delete", "--tag", "42")
+    index = client.collection("order/", hash_tag=True).index("text:status")
+    index.create()
+    commands = (["delete"], ["delete", "--dry-run"], ["dump"], ["index", "query", index.id, "open", "--count"])
+    for command in commands:
+        assert f"pass --tag '{spelling}'" in kvbus(*command, "--tag", text, code=1)
+    assert "no key" in kvbus("delete", "--tag", f'["{text}"]')
+    assert "deleted 2 keys" in kvbus("delete", "--tag", spelling)
+    assert "no key" in kvbus("delete", "--tag", text)
+
+
+def test_query_without_matches_succeeds_if_the_string_tag_has_keys(client):
+    index = client.collection("order/", hash_tag=True).index("text:status")
+    index.create()
+    assert kvbus("index", "query", index.id, "open", "--count", "--tag", "42") == "0\n"
+
+
 def test_dump_dates_a_ttl_by_its_page_and_not_by_the_start_of_the_scan(monkeypatch):
     world = cluster("cp", 1, values={}, placement="one")
     connect_commands(world, monkeypatch)
