@@ -95,3 +95,17 @@ def test_data_centre_without_replicas_counts_all_replicas_for_writes_as_for_read
     client = world.client("n8")
     assert client.put(KEY, b"value", receipt=True).receipt["acks"] >= 4
     assert client.get(KEY, receipt=True).receipt["acks"] >= 4
+
+
+@pytest.mark.parametrize("settings", [{}, {"conflicts": "newest"}, {"typed": True}], ids=str)
+def test_local_deletion_can_miss_a_remote_write_although_neither_is_degraded(settings):
+    world, _, (east, *_) = two_data_centres(**LOCAL, **settings)
+    names = world.names
+    world.partition(f"{','.join(names[:4])}|{','.join(names[4:])}")
+    world.timeline.run(5)
+    assert not world.client(names[4]).put(KEY, b"value").degraded
+    world.timeline.run(1)
+    assert not world.client(east).delete(KEY).degraded
+    world.heal()
+    world.timeline.run(15)
+    assert world.client(east).get(KEY, cl="all").values == ([] if "conflicts" in settings else [b"value"])
