@@ -40,6 +40,7 @@ from kvbus_storage.log.format import segment_name
 from kvbus_storage.lsm.catalog import Catalog, remove_files
 from kvbus_storage.lsm.compaction import CompactionTask, InputTable, compact
 from kvbus_storage.lsm.compaction_picker import Compaction, CompactionPicker, ManualCompaction
+from kvbus_storage.lsm.corrupt_tables import CorruptTableRewriter
 from kvbus_storage.lsm.drop_space import DropSpace
 from kvbus_storage.lsm.flush import FlushTask, flush, in_chunks
 from kvbus_storage.lsm.garbage_samples import GarbageSamples
@@ -133,6 +134,7 @@ class Maintenance:
         self._compacting_tables: frozenset[int] = frozenset()
         # The numbers of unreadable tables, which compaction skips.
         self._corrupt_tables = dict.fromkeys(catalog.corrupt_tables)
+        self._corrupt_table_rewriter = CorruptTableRewriter()
         self._ingestions: deque[Ingestion] = deque()
         self._loads: deque[Batch] = deque()
         self._sweeper = Sweeper(disk, log, catalog)
@@ -333,7 +335,7 @@ class Maintenance:
         picker.expects_tombstones = not reclaims and self._expects_tombstones()
         # In a deep level 0, one compaction frees the space of many rewrites.
         may_rewrite = not self.throttle.is_compaction_starved(self._depth_to_compact)
-        if may_rewrite and (rewrite := self._pick_for_quota(is_urgent=True)):
+        if may_rewrite and (rewrite := self._pick_for_quota(is_urgent=True) or self._pick_repaired()):
             return rewrite
         if picker.lacks_space or (reclaims and may_rewrite):
             room_share = 0 if picker.lacks_space else (reserve.room_bytes or 0) / max(reserve.size_bytes, 1)
@@ -354,6 +356,9 @@ class Maintenance:
                 self._catalog.levels, self._corrupt_tables, picker.max_bytes, picker.options, written_bytes
             )
         return compaction
+
+    def _pick_repaired(self) -> Compaction | None:
+        return self._corrupt_table_rewriter.pick(self._catalog.levels, self._corrupt_tables, self._picker.max_bytes)
 
     def _pick_for_quota(self, *, is_urgent: bool) -> Compaction | None:
         levels, max_bytes = self._catalog.levels, self._picker.max_bytes
@@ -645,8 +650,10 @@ class Maintenance:
             return
         if isinstance(outcome, CorruptionError):
             corrupt = table_number(outcome.path)
-            read = [each.number for run in (*task.runs, *task.newer_runs) for each in run]
-            self._corrupt_tables |= dict.fromkeys([each for each in read if each == corrupt] or inputs)
+            read = {each.number: each.deleted_ranges for run in (*task.runs, *task.newer_runs) for each in run}
+            for each in [each for each in read if each == corrupt] or inputs:
+                self._corrupt_tables[each] = None
+                self._corrupt_table_rewriter.record_failure(each, len(read[each]))
             logger.error("compaction will skip a corrupt table: %s", outcome)
         if isinstance(outcome, Exception):
             self._installer.record_failure("compaction", outcome)

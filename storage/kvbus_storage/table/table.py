@@ -150,14 +150,7 @@ class Table:
         if self.deleted_ranges:
             # A part outside the table's keys is empty, but reading it would fail if the table is corrupt.
             start, end = max(start, self.first_key), min(end, self.last_key + b"\0")
-        parts: list[tuple[bytes, bytes]] = []
-        for deleted_from, deleted_to in sorted(self.deleted_ranges):
-            if start < deleted_from:
-                parts.append((start, min(deleted_from, end)))
-            start = max(start, deleted_to)
-            if start >= end:
-                return parts
-        return [*parts, (start, end)] if start < end else parts
+        return remaining_parts(start, end, self.deleted_ranges)
 
     @property
     def is_fully_deleted(self) -> bool:
@@ -339,6 +332,20 @@ class _MatchAllFilter:
 
     def __contains__(self, hashed: object) -> bool:
         return True
+
+
+def remaining_parts(
+    start: bytes, end: bytes, deleted_ranges: tuple[tuple[bytes, bytes], ...]
+) -> list[tuple[bytes, bytes]]:
+    """Return the parts of a half-open key range that lie outside ``deleted_ranges``, in order."""
+    parts: list[tuple[bytes, bytes]] = []
+    for deleted_from, deleted_to in sorted(deleted_ranges):
+        if start < deleted_from:
+            parts.append((start, min(deleted_from, end)))
+        start = max(start, deleted_to)
+        if start >= end:
+            return parts
+    return [*parts, (start, end)] if start < end else parts
 
 
 def open_table(disk: Disk, meta: TableMeta, cache: BlockCache) -> Table:

@@ -8,6 +8,7 @@ from kvbus.errors import CorruptionError
 from kvbus.sim.disk import MemoryDisk, PowerCut
 from kvbus.testing.convergence import digests_converged
 from kvbus_storage.lsm.engine import LsmEngine
+from kvbus_storage.tools.verification import verify
 from tests.sim.support.raft_logs import limit_logs
 from tests.sim.support.worlds import settled_world
 
@@ -17,8 +18,8 @@ VALUE = b"%019d" % 1
 TIMEOUT_SECONDS = 120
 
 
-def flushed(nodes=3):
-    world = settled_world(nodes, seed=1, partitions=2, raft_groups=1, keyspaces={"default": KEYSPACE})
+def flushed(nodes=3, raft_groups=1):
+    world = settled_world(nodes, seed=1, partitions=2, raft_groups=raft_groups, keyspaces={"default": KEYSPACE})
     with world.client().pipeline() as batch:
         for key in KEYS:
             batch.put(key, VALUE)
@@ -185,3 +186,15 @@ def test_corrupt_leader_reports_that_the_intact_replica_is_too_far_behind(monkey
     client = world.client("n1")
     client.put(b"late", VALUE)
     assert [reply.value for reply in client.get_many([b"early", KEYS[199], b"late"])] == [VALUE, None, VALUE]
+
+
+def test_rebuild_removes_a_corrupt_table_that_another_group_shares():
+    world = flushed(raft_groups=2)
+    corrupt(world, {"n3": 0.05})
+    for key in KEYS:
+        world.client("n3").get(key, stale=True)
+    wait_until_repaired(world)
+    world.timeline.run(3)
+    assert readable(world, "n3") == len(KEYS)
+    world.kill("n3")
+    assert [report.name for report in verify(world.processes["n3"].disk) if report.damage] == []

@@ -357,3 +357,35 @@ def test_corrupt_table_traceback_does_not_grow_with_each_read() -> None:
             engine.multi_get([b"a"])
         depths.append(len(caught.traceback))
     assert depths == depths[:1] * 3
+
+
+@pytest.mark.parametrize("finder", ["read", "compaction"])
+def test_corrupt_table_leaves_the_disk_once_its_corrupt_blocks_are_deleted(finder: str) -> None:
+    disk, options = MemoryDisk(), EngineOptions(memory_bytes=1 << 24, compression="none")
+    engine, worker = opened(disk, options)
+    expected = {b"%c%03d" % (group, number): bytes(500) for group in b"abc" for number in range(100)}
+    engine.apply([*expected], [*expected.values()])
+    engine.flush()
+    settle(engine, worker)
+    (name,) = table_names(disk)
+    disk.files[name].data[len(disk.files[name].data) // 2] ^= 0xFF
+    engine, worker = opened(disk := disk.kill(), options)
+    if finder == "read":
+        with pytest.raises(CorruptionError):
+            dict(engine.scan(b"b", b"c"))
+    else:
+        engine.apply([b"b"], [b"overlaps"])
+        engine.flush()
+        settle(engine, worker)
+        engine.compact()
+
+    engine.drop_range(b"a", b"b")
+    settle(engine, worker)
+    assert engine.stats()["damaged_tables"] == 1
+    with pytest.raises(CorruptionError):
+        dict(engine.scan(b"b", b"c"))
+
+    engine.drop_range(b"b", b"c")
+    settle(engine, worker)
+    assert (engine.stats()["damaged_tables"], name in table_names(disk)) == (0, False)
+    assert state_of(engine) == {key: value for key, value in expected.items() if key.startswith(b"c")}
