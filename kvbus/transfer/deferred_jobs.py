@@ -4,16 +4,18 @@ A worker can finish a job as soon as it is stored, and a later record of the fil
 A pipe cannot be read twice, so the jobs wait in a temporary file.
 """
 
-import pickle
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from tempfile import SpooledTemporaryFile
 from typing import IO
 
+import cbor2
+
 from kvbus.client.jobs.records import decode_record
+from kvbus.core.typed.values import decode_value, encode_value
 from kvbus.errors import ConfigError
 from kvbus.transfer.key_digests import KeyDigests
-from kvbus.transfer.records import Record
+from kvbus.transfer.records import Record, Version
 
 _MEMORY_BYTES = 8 << 20
 """The jobs move from memory to a file when they exceed this size."""
@@ -36,9 +38,10 @@ class DeferredJobs:
         value = record.versions[0].value
         if not ((isinstance(value, bytes) and decode_record(value)) or self._keys.has(keyspace, record.key)):
             return False
+        versions = [(each if isinstance(each, bytes) else [encode_value(each)], ttl) for each, ttl in record.versions]
         try:
-            # The load has already counted the record's ``dump_info``.
-            pickle.dump((line, record._replace(info=None)), self._file)
+            # The record's ``dump_info`` is omitted, because the load has already counted it.
+            self._file.write(cbor2.dumps((line, record.key, versions, record.keyspace, record.dumped_at_ms)))
             self._file.flush()
         except OSError as error:
             raise ConfigError(
@@ -52,9 +55,11 @@ class DeferredJobs:
 
     def entries(self) -> Iterator[tuple[int, Record]]:
         self._file.seek(0)
+        decoder = cbor2.CBORDecoder(self._file)
         for _ in range(self._count):
-            # Only this process has written the file, which has no name.
-            yield pickle.load(self._file)  # noqa: S301
+            line, key, stored, keyspace, dumped_at_ms = decoder.decode()
+            versions = (Version(each if isinstance(each, bytes) else decode_value(*each), ttl) for each, ttl in stored)
+            yield line, Record(key, (*versions,), keyspace, dumped_at_ms)
 
 
 @contextmanager
