@@ -382,8 +382,10 @@ def test_time_whose_changes_were_deleted_does_not_give_the_last_backup_of_a_drop
     moment = site.moment()
     site.back_up("--keep", "1")
     site.replace_cluster()
-    assert f"backup {spared} has no history of app, so" in site.refusal("--until", moment)
-    assert site.restore("--at", spared).keyspaces.keys() == {"app", "default", "gone"}
+    for arguments in (["--until", moment], ["--at", moment], ["--at", spared]):
+        assert f"--keep has reduced backup {spared} to dropped keyspaces (gone)" in site.refusal(*arguments)
+    assert "has no keyspace 'app'" in site.refusal("--at", spared, "--ks", "app")
+    assert site.restore("--at", spared, "--ks", "gone").keyspaces.keys() == {"gone"}
 
 
 def test_dropped_copy_does_not_hide_that_the_other_keyspaces_reach_a_time(site):

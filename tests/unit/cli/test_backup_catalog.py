@@ -263,6 +263,24 @@ def test_keep_spares_the_last_backup_of_each_keyspace_from_before_a_loss():
     assert (deleted, [*spared.values()]) == ([older.name, salvage.name], [[whole.name, partial.name]])
 
 
+def remaining(new, *others, keep=1):
+    left = Catalog([new, *others]).remaining(new, keep, [each.name for each in others], new.keyspaces)
+    return [" ".join(each.keyspaces) for each in left[:-1]]
+
+
+def test_backup_is_reduced_to_the_dropped_keyspaces_of_which_it_is_the_last():
+    older = backup(1, default=1, a=1, b=1), backup(2, default=1, b=1)
+    assert remaining(backup(5), *older) == ["a", "b"]
+    assert remaining(backup(5), *older, keep=2) == ["a", "default b"]
+    assert remaining(backup(5, "xyz"), *older) == remaining(backup(5, is_degraded=True), *older)
+    assert remaining(backup(5, "xyz"), *older) == ["default a b", "default b"]
+
+
+def test_backup_from_before_a_loss_is_reduced_only_if_no_existing_keyspace_needs_it():
+    older = backup(1, default=1, a=1), backup(2, default=1, b=1)
+    assert remaining(after_loss(7, backup(5)), *older) == ["a", "default b"]
+
+
 def test_only_the_first_complete_backup_after_a_loss_is_in_doubt():
     later = [after_loss(7, backup(at, is_degraded=at == 2)) for at in (2, 3, 4)]
     catalog = Catalog([backup(1), *later])

@@ -5,6 +5,7 @@ import json
 import os
 import time
 from contextlib import nullcontext
+from dataclasses import replace
 from hashlib import sha256
 from types import SimpleNamespace
 
@@ -218,6 +219,19 @@ def test_backups_that_are_deleted_during_a_verification_are_not_damaged(tmp_path
     keep_one_before_first_read(monkeypatch, folder, *two_old_backups)
     done = backups(tmp_path, "--verify", "-o", "json")
     assert (done.exit_code, len(json.loads(done.stdout)["backups"])) == (0, 1)
+
+
+def test_keep_deletes_the_objects_of_a_reduced_backup_and_a_verification_sees_no_damage(
+    tmp_path, two_old_backups, monkeypatch
+):
+    repository, names, new = two_old_backups
+    first, second = map(repository.read_manifest, names[:2])
+    new, keyspaces = replace(new, node_ids=("a",)), {**first.keyspaces, "gone": second.keyspaces["default"]}
+    for each in (replace(first, keyspaces=keyspaces), second, new):
+        repository.write_manifest(replace(each, node_ids=("a",)))
+    keep_one_before_first_read(monkeypatch, "objects", repository, names, new)
+    assert backups(tmp_path, "--verify").exit_code == 0
+    assert sorted(os.listdir(tmp_path / "objects")) == sorted(each.name for each in (*second.objects, *new.objects))
 
 
 @pytest.fixture
