@@ -27,11 +27,13 @@ class Failure:
         message: The cause and its remedy.
         status: The HTTP status, or 0 if there was no response.
         is_transient: Whether the same request may succeed later.
+        has_expired_token: Whether the session token has expired.
     """
 
     message: str
     status: int = 0
     is_transient: bool = False
+    has_expired_token: bool = False
 
 
 def diagnose(error: BaseException) -> Failure:
@@ -72,7 +74,9 @@ def _http_failure(status: int, summary: str) -> Failure:
         advice = f"set AWS_REGION={expected[1]}" if expected else "set AWS_REGION to the bucket's region"
     elif code and code[1] == "RequestTimeTooSkewed":
         advice = "correct this machine's clock"
-    return Failure(f"{_shortened(cause)}; {advice}", status, is_transient)
+    if has_expired_token := code is not None and code[1] in ("ExpiredToken", "TokenRefreshRequired"):
+        advice = "renew the credentials, and start the command again"
+    return Failure(f"{_shortened(cause)}; {advice}", status, is_transient, has_expired_token)
 
 
 def _request(summary: str) -> str:

@@ -40,6 +40,11 @@ class BucketSettings:
     variables: Mapping[str, str] = field(repr=False)
     certificates: str | None = None
 
+    @property
+    def has_fixed_credentials(self) -> bool:
+        """Whether the credentials are an access key, which obstore cannot renew."""
+        return _KEY_ID in self.variables
+
 
 def split_bucket_url(url: str) -> tuple[str, str]:
     """Return the bucket and the prefix of an ``s3://`` URL.

@@ -15,6 +15,7 @@ from obstore.store import S3Store
 
 from kvbus.backup.bucket_errors import Failure, diagnose
 from kvbus.backup.bucket_settings import BucketSettings, bucket_settings
+from kvbus.backup.stores import ExpiredCredentials
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class BucketStore:
         settings = bucket_settings(url, environment)
         self.is_versioned = False
         self._location = f"{url} at {settings.endpoint}"
-        self._has_responded = False
+        self._has_responded, self._has_fixed_credentials = False, settings.has_fixed_credentials
         self._cancelled = Event()
         # Object Lock requires a checksum with each upload, but some other stores reject the header.
         checksum = settings.variables.get("AWS_CHECKSUM_ALGORITHM", "sha256")
@@ -129,6 +130,8 @@ class BucketStore:
                 if may_be_missing and isinstance(error, FileNotFoundError):
                     raise
                 failure = diagnose(error)
+                if failure.has_expired_token and self._has_fixed_credentials:
+                    raise ExpiredCredentials(f"{self._location}: {failure.message}") from error
                 self._has_responded |= bool(failure.status)
                 # An endpoint that has never responded is probably mistyped, so the user should not wait for minutes.
                 may_retry = failure.is_transient and self._has_responded and monotonic() + backoff < deadline

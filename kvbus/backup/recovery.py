@@ -86,7 +86,7 @@ class Recovery:
             name, changes = yield from blocking(objects.__next__)
             if isinstance(changes, CorruptBackup):
                 damaged[name] = changes
-            elif fold.add_object(changes, name.order, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS):
+            elif fold.add_object(name, changes, max(end_ms, self.base.ended_at_ms) + STEP_BACK_MS):
                 has_last_object |= name.to_ms == end_ms
         live_problem = ""
         if until_ms != END and fold.reached_ms < until_ms and self._has_history_of(target):
@@ -100,15 +100,10 @@ class Recovery:
                 "--until end, or a backup with --at"
             )
         damage = next((str(error) for name, error in damaged.items() if name.to_ms >= fold.reached_ms), "")
-        # An unavailable Raft group holds the archive's end back, so the fold may have ignored the others' last marks.
+        # A run that began while a Raft group was unavailable ends at its start, for which that group has no mark.
         has_gap = fold.has_gap or not (has_last_object or fold.reached_ms >= end_ms)
         if (has_gap or damage) if until_ms == END else fold.reached_ms < until_ms:
             problem = damage or ("the archive has a gap" if has_gap else "no later changes are archived")
-            if not (damage or has_gap) and fold.reached_ms < end_ms:
-                problem = "a Raft group was unavailable at the end of the archive"
-                # Changes after an earlier time, or the cluster's own ones, may include a mistake that is to be undone.
-                if until_ms == end_ms and not is_own_cluster(self.base, self.survey):
-                    problem += ", so use --until end to get every change"
             latest_ms = fold.reached_ms if fold.reached_ms >= self.base.ended_at_ms else 0
             wanted = "the end of the archive" if until_ms == END else utc_text(int(until_ms))
             raise UnreachableTime(f"{target.source} cannot reach {wanted}: {problem}{live_problem}", latest_ms)

@@ -79,6 +79,21 @@ def test_follower_takes_a_backup_archives_and_reports_its_time(single, tmp_path)
     assert [each.is_automatic for each in Repository(str(tmp_path)).catalog()[0].manifests] == [True]
 
 
+def test_follower_archives_the_last_writes_when_it_is_stopped(single, tmp_path):
+    command = [sys.executable, "-m", "kvbus", "backup", tmp_path, "--follow", "--interval-ms", "60000"]
+    with subprocess.Popen([*command, "--dir", single.folder], env=environment(), stdout=subprocess.PIPE) as follower:
+        try:
+            assert follower.stdout.readline().startswith(b"backup 2")
+            fill(single, "app", 10)
+            written_at = time.time()
+            follower.terminate()
+            assert follower.wait(10) == 0
+        finally:
+            follower.kill()
+    (period,) = listing(tmp_path)["periods"]
+    assert period["to_ms"] >= int(written_at * 1000)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -9,6 +9,7 @@ from kvbus.backup import archiver
 from kvbus.backup.periods import prune_archives
 from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Sleep
+from kvbus.backup.stores import ExpiredCredentials
 from kvbus.cli.backup.create import apply_keep
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY
@@ -135,6 +136,20 @@ def test_follower_outlasts_a_failing_store(single):
     single.run(2)
     assert single.keys() == KEYS
     assert single.warnings == ["changes cannot be archived: the store is down; retrying", "changes are archived again"]
+
+
+@pytest.mark.parametrize("folder", ["changes", "definitions"])
+def test_follower_exits_when_its_credentials_have_expired(single, monkeypatch, folder):
+    def write(to_folder, name, data):
+        if to_folder.startswith(folder):
+            raise ExpiredCredentials("the token has expired")
+
+    single.follow()
+    monkeypatch.setattr(single.store, "write", write)
+    single.put("a")
+    assert ask(single.world, "n1", "admin.keyspace", name="default", quota_bytes=1 << 30)["ok"]
+    with pytest.raises(ExpiredCredentials):
+        single.run(10)
 
 
 @pytest.mark.parametrize("is_following", [False, True])

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from kvbus.backup import archiver, procedure
 from kvbus.backup.capacity import Capacity
 from kvbus.backup.page_writer import PageWriter
-from kvbus.backup.recovery import archived_until_ms
+from kvbus.backup.periods import find_periods
 from kvbus.cli.main import app
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.errors import Unauthorized
@@ -282,22 +282,15 @@ def archive_with_an_unavailable_group(site, monkeypatch):
     return before_the_end
 
 
-def test_raft_group_that_was_unavailable_at_the_end_of_the_archive_is_no_gap(site, monkeypatch):
+def test_listed_times_are_restored_although_a_raft_group_was_unavailable_at_the_end(site, monkeypatch):
     before_the_end = archive_with_an_unavailable_group(site, monkeypatch)
-    expected = site.contents()
+    expected, (period,) = site.contents(), find_periods(site.repository.store, site.manifests)
     site.replace_cluster()
-    assert "use --until end" in site.refusal()
-    assert "--until end" not in site.refusal("--until", before_the_end)
-    assert site.state_at("end") == expected
-
-
-def test_own_cluster_is_not_advised_to_restore_the_changes_after_an_unavailable_group(site, monkeypatch):
-    archive_with_an_unavailable_group(site, monkeypatch)
-    end = utc_text(archived_until_ms(site.repository.store, site.manifests[-1], "app"))
-    site.client.admin("drop_keyspace", {"name": "app"})
-    output = site.refusal("--until", end, "--ks", "app")
-    assert "a Raft group was unavailable" in output
-    assert "--until end" not in output
+    for until in (before_the_end, utc_text(period.to_ms), "end"):
+        assert site.state_at(until) == expected
+    assert latest_time(site.refusal("--until", utc_text(period.to_ms + 1), "--ks", "app")) == utc_text(period.to_ms)
+    site.restore()
+    assert site.contents() == expected
 
 
 def test_refusal_names_the_backup_to_which_its_latest_time_applies(site):

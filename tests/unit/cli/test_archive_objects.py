@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvbus.backup.archive import STEP_BACK_MS, Archive, ChangeObject
+from kvbus.backup.archive import STEP_BACK_MS, Archive, ChangeObject, ObjectName
 from kvbus.backup.change_table import ChangeTable
 from kvbus.backup.fold import END, Fold
 from kvbus.backup.manifest import Cut, KeyspaceBackup, Manifest
@@ -122,7 +122,7 @@ def test_fold_reports_whether_an_object_continues_every_group(index, continues_a
     )
     with closing(ChangeTable()) as table:
         fold = Fold(Cut((7, 0), {**at(index), 4: before}), END, KeySelection(), table)
-        assert fold.add_object(changes, 1001, 1000) is continues_all
+        assert fold.add_object(ObjectName(1001, 0, 1000, ""), changes, 1000) is continues_all
     assert fold.positions == {**at(9 if continues_all else index), 4: after}
 
 

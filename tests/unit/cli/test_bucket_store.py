@@ -14,7 +14,7 @@ import pytest
 from kvbus.backup.driver import Driver
 from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Store, single
-from kvbus.backup.stores import open_store
+from kvbus.backup.stores import ExpiredCredentials, open_store
 from kvbus.cli.backup.create import apply_keep
 from kvbus.errors import ConfigError
 from tests.fake_bucket import FakeS3, private_tls
@@ -92,6 +92,14 @@ def test_every_request_outlasts_repeated_transient_failures(s3, connect, refusal
     assert (store.read("objects", "a", 4), names(store)) == (b"data", ["a"])
     store.delete("objects", "a")
     assert s3.objects == {}
+
+
+@pytest.mark.parametrize(("code", "is_final"), [("ExpiredToken", True), ("AccessDenied", False)])
+def test_only_an_expired_token_needs_a_restart(s3, connect, code, is_final):
+    s3.refuse = lambda request: (400, code, "Refused.")
+    with pytest.raises(ConfigError, match=code) as raised:
+        connect(s3, AWS_SESSION_TOKEN="temporary").write("objects", "a", b"data")
+    assert isinstance(raised.value, ExpiredCredentials) is is_final
 
 
 def test_retries_end_at_the_time_limit(s3, connect, monkeypatch):
