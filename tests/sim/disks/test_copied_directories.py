@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from kvbus import Conflict
+from kvbus.core.backup.revisions import next_rev_base
 from kvbus.identity.node_file import IdentityFile
 from tests.sim.support.feeds import Consumer, cluster_with_history
 from tests.sim.support.operated_cluster import OperatedCluster
@@ -46,9 +47,15 @@ def revision(cluster):
         return client.get("key/0").rev
 
 
+@pytest.mark.parametrize("is_beyond_the_clock", [False, True])
 @pytest.mark.parametrize("count", [1, 3])
-def test_restored_copies_repeat_no_revision_however_often_they_are_restored(count):
+def test_restored_copies_repeat_no_revision_however_often_they_are_restored(count, is_beyond_the_clock):
     cluster = started(count)
+    if is_beyond_the_clock:
+        now_ms = cluster.world.processes["n1"].clock.wall_ms()
+        restored_twice = next_rev_base(next_rev_base(0, now_ms, now_ms), now_ms, now_ms)
+        cluster.world.change_members("admin.keyspace", {"name": "default", "rev_base": restored_twice})
+        cluster.run(5)
     names = cluster.up()
     copies, highest = copies_of(cluster, names), 0
     restart(cluster, names)

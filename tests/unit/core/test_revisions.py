@@ -1,6 +1,12 @@
 """A cluster that goes back in time issues higher revisions than it has issued since."""
 
-from kvbus.core.backup.revisions import REVISION_GAP, next_rev_base, rev_base_after_copy, rev_base_after_loss
+from kvbus.core.backup.revisions import (
+    REVISION_GAP,
+    next_open_time,
+    next_rev_base,
+    rev_base_after_copy,
+    rev_base_after_loss,
+)
 from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology import Topology
 from kvbus.core.topology.changes import finish_adoption, set_keyspace
@@ -69,3 +75,21 @@ def test_moves_of_a_cluster_that_is_beyond_the_clock_leave_gaps_that_fit_into_th
         rev_base, earlier = rev_base_after_copy(rev_base, NOW_MS), rev_base
         assert rev_base > earlier + 10**10
     assert next_rev_base(backed_up, NOW_MS, NOW_MS) > rev_base + 10**10
+
+
+def test_each_later_start_of_a_copy_is_higher_even_after_the_clock_has_caught_up():
+    rev_base = base_of(adopt(adopt(FIRST, NOW_MS - 1), NOW_MS))
+    open_ms = next_open_time(rev_base, None, NOW_MS)
+    starts = [rev_base_after_copy(rev_base, NOW_MS + hours * HOUR_MS, open_ms) for hours in range(30 * 24)]
+    assert starts == sorted({*starts})
+    assert starts[0] > rev_base + 10**10
+
+
+def test_open_time_follows_the_clock_until_that_has_caught_up_so_a_restore_exceeds_every_copy():
+    rev_base, open_ms, times = base_of(adopt(adopt(FIRST, NOW_MS - 1), NOW_MS)), None, []
+    for now_ms in range(NOW_MS, NOW_MS + 15 * 24 * HOUR_MS, HOUR_MS):
+        times.append(open_ms := next_open_time(rev_base, open_ms, now_ms))
+        assert next_rev_base(rev_base, now_ms, now_ms + HOUR_MS) > rev_base_after_copy(rev_base, now_ms, open_ms)
+    assert times[-1] is None
+    assert 13 <= len({*times}) <= 20
+    assert next_open_time(base_of(adopt(FIRST, NOW_MS + 2000)), None, NOW_MS) is None

@@ -52,10 +52,12 @@ class Node:
         losses = Losses(groups={0: loss}, epoch=loss.epoch, **losses) if loss else Losses(**losses)
         self.topology.update(replace(self.topology.state, epoch=epoch, losses=losses))
         self.links, self.unmet, self.is_adopting, self._remains = SimpleNamespace(diverged_peers=0), 0, False, remains
-        keyspaces = {"default": Keyspace(name="default", mode=mode, w=w, placement=placement)}
+        keyspaces = self.keyspaces = {"default": Keyspace(name="default", mode=mode, w=w, placement=placement)}
         context = SimpleNamespace(
             me=0, topology=self.topology, links=self.links, keyspaces=keyspaces, is_copy=restore == "copy"
         )
+        context.confirmed_ms, context.all_support = lambda time_ms: time_ms, lambda feature: self.is_upgraded
+        self.is_upgraded = True
         self.readiness = SimpleNamespace(
             is_rebuilding=is_emptied or restore is not None,
             is_adopting=lambda: self.is_adopting,
@@ -587,3 +589,37 @@ def test_node_stops_counting_as_a_copy_when_every_replica_has_a_leader_and_a_vot
     node.state = state
     node.monitor.check_copied_logs()
     assert (node.monitor.has_copied_logs, node.events) == (not has_rejoined, ["rejoined"] * has_rejoined)
+
+
+HOUR_MS, BEYOND_THE_CLOCK = 3_600_000, 2 * NOW_MS * 1000
+
+
+def beyond_the_clock(open_times, **options):
+    node = Node(COPIED, **options)
+    node.keyspaces["default"] = replace(node.keyspaces["default"], rev_base=BEYOND_THE_CLOCK)
+    node.topology.update(replace(node.topology.state, epoch=EPOCH + 1, open_times=open_times))
+    return node
+
+
+def test_open_time_is_recorded_only_if_all_members_support_it():
+    node = beyond_the_clock({})
+    after = node.monitor.record_open_times(NOW_MS, node.topology.state)
+    assert ([*after.open_times], after.features) == (["default"], ("open_times",))
+    node.is_upgraded = False
+    assert node.monitor.record_open_times(NOW_MS, node.topology.state) is node.topology.state
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_open_time_is_renewed_neither_by_a_copy_nor_soon_after_a_start(is_copy):
+    node = beyond_the_clock({"default": NOW_MS - 48 * HOUR_MS}, has_copied_logs=is_copy)
+    documents = [node.monitor.record_open_times(NOW_MS + hours * HOUR_MS, node.topology.state) for hours in (0, 1)]
+    assert [each is not node.topology.state for each in documents] == [False, not is_copy]
+
+
+def test_copies_add_the_time_since_they_were_open_only_once():
+    node = beyond_the_clock({"default": NOW_MS - HOUR_MS}, has_copied_logs=True)
+    for peer in (1, 2):
+        report = DirectoryReport(f"d{peer}", False, False, False, {0: COPIED._replace(has_lost=True)}, True)
+        node.monitor.record_report(peer, EPOCH + 1, report)
+    after = node.next_document()
+    assert (after.keyspaces[0].rev_base, after.open_times) == (BEYOND_THE_CLOCK + HOUR_MS * 1000, {"default": NOW_MS})
