@@ -134,6 +134,7 @@ class TopologyReply(TypedDict):
     copysets: NotRequired[bool]
     needs_quorums: NotRequired[bool]
     hung: NotRequired[Sequence[str]]
+    fences: NotRequired[Sequence[_Fields]]
 
 
 def typed_topology(reply: _Fields) -> TopologyReply:

@@ -44,6 +44,8 @@ class Grant:
         ):
             needed = next((role for role in ("read", "write") if op in ROLES[role]), "admin")
             raise Unauthorized(f"{self.name} has the role {self.role}, and {op[:_MAX_SHOWN_CHARACTERS]} needs {needed}")
+        if "restore" in fields and self.role != "admin":
+            raise Unauthorized(f"{self.name} has the role {self.role}, and the field restore needs admin")
         if self.keyspaces is not None and op not in _OPEN_OPERATIONS:
             keyspace = fields.get("ks", DEFAULT_KEYSPACE)
             if keyspace not in self.keyspaces:

@@ -30,14 +30,15 @@ class DirectGetHandler:
         self._busy_until = -inf
 
     def apply_topology(self) -> None:
-        """Serve the current keyspaces of the built-in modes, except one that a switch has frozen."""
+        """Serve the current keyspaces of the built-in modes, except those whose reads a switch or a restore stops."""
         topology, previous, self._served = self._context.topology, self._served, {}
         switch = topology.state.switch
-        frozen = switch.target.name if switch is not None and switch.frozen_in else None
+        stopped = [switch.target.name] if switch is not None and switch.frozen_in else []
+        stopped += [each.keyspace for each in topology.state.fences if each.refuses_reads]
         for name, keyspace in self._context.keyspaces.items():
             reader: DirectReader | None = getattr(self._modes.get(keyspace.mode), "direct_reader", None)
             # A third-party mode may extend a built-in one, and it expects to see every get.
-            if reader is not None and keyspace.mode in BUILT_IN and name != frozen:
+            if reader is not None and keyspace.mode in BUILT_IN and name not in stopped:
                 is_unchanged = name in previous and previous[name][0].keyspace == keyspace
                 self._served[name] = previous[name] if is_unchanged else (Locator(topology, keyspace), reader)
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from kvbus.backup.driver import Driver, Endpoint
+from kvbus.backup.page_writer import BulkClient
 from kvbus.backup.repository import Repository
 from kvbus.cli.connection import ClusterConnection
 from kvbus.client import AsyncClient
@@ -22,6 +23,12 @@ def open_driver(connection: ClusterConnection, repository: Repository | None = N
 
 
 def open_client(connection: ClusterConnection, client_class: type[AsyncClient] = AsyncClient) -> AsyncClient:
-    """Return a client that is connected to all members."""
+    """Return a client that is connected to all members. A write without a fence needs an id to be repeated safely."""
     members = {target.address: target.member for target in map(connection.target, connection.members)}
-    return client_class(list(members), deadline_ms=_DEADLINE_MS, expected=members, key=connection.key)
+    return client_class(
+        list(members),
+        deadline_ms=_DEADLINE_MS,
+        expected=members,
+        key=connection.key,
+        retry_writes=client_class is not BulkClient,
+    )

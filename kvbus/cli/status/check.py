@@ -31,10 +31,10 @@ def check(
 
     The command prints "ok" if the cluster is healthy. Otherwise it prints one line per problem and exits with status 1.
     It reports lost data, members that are down, hung, suspect, flapping or slow or that cannot flush, links that are
-    down, keyspaces that reject requests, missing replicas, and access rules that a member cannot read or that have
-    differed for ten minutes. It also warns on standard error if a disk is filling up, a member is restarted repeatedly,
-    access rules differ, a node ignores a mode in its file, replicas of a partition share a host, or the cluster has
-    outgrown its Raft groups. A warning is not a failure.
+    down, keyspaces that reject requests, unfinished restores, missing replicas, and access rules that a member cannot
+    read or that have differed for ten minutes. It also warns on standard error if a disk is filling up, a member is
+    restarted repeatedly, access rules differ, a node ignores a mode in its file, replicas of a partition share a host,
+    or the cluster has outgrown its Raft groups. A warning is not a failure.
     """
     with report_errors(output), connected(cluster) as connection:
         survey = survey_cluster(connection, deadline_ms)

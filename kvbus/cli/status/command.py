@@ -196,6 +196,7 @@ def status_report(survey: Survey) -> dict[str, object]:
             for name, each in _keyspaces(survey).items()
         },
         "indexes": [each.as_map() for each in index_reports(survey)],
+        "restores": [*survey.topology.get("fences", ())],
         "nodes": [_node_map(node, survey.reports[node.name]) for node in survey.members],
         "faults": _faults(survey),
         **({"losses": ClusterLosses.of(survey).as_map()} if survey.losses.epoch else {}),

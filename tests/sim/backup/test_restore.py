@@ -91,12 +91,14 @@ def test_key_that_no_put_can_store_does_not_block_the_other_keys(error, if_absen
     with pytest.raises(error, match="all other keys were restored"):
         saved.restore("copy", if_absent=if_absent)
     assert saved.warnings[-1].startswith("the key big of copy")
-    entries = world.client(keyspace="copy").scan(b"key", with_values=True)
-    assert {entry.key: entry.value for entry in entries} == VALUES
     assert back_up(world)[0]["copy"].is_restoring
     if error is TooManySiblings:
         with pytest.raises(error, match="all other keys were restored"):
-            saved.restore("copy", if_absent=True)
+            saved.restore("copy", if_absent=if_absent)
+    for fence in world.topology.state.fences:
+        world.client().admin("lift_fence", {"fence": fence.id})
+    entries = world.client(keyspace="copy").scan(b"key", with_values=True)
+    assert {entry.key: entry.value for entry in entries} == VALUES
 
 
 def test_repeat_with_if_absent_completes_only_partly_restored_siblings():

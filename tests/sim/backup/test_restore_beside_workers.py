@@ -1,16 +1,44 @@
-"""A restore overwrites no work that a queue's worker has done for a restored job."""
+"""Each job of a restored state takes effect once, and the jobs of other tenants do not wait for a restore."""
+
+import json
 
 import pytest
+from typer.testing import CliRunner
 
+from kvbus import NoQuorum, Unauthorized
 from kvbus.backup import restore
 from kvbus.backup.page_writer import PageWriter
+from kvbus.cli.main import app
+from kvbus.core.backup.marker import MARKER_KEY
 from tests.sim.support.recovery import Site, new_cluster
+from tests.sim.support.saved_keyspace import client_of
 
 TICKETS = [("acme", number) for number in range(6)]
 
 
+def pay_all(client):
+    """Run the due jobs, each of which adds its value to the tenant's total."""
+    queue = client.queue("job/", int)
+    while job := queue.claim():
+
+        def pay(t, job=job):
+            t.put(key := f"paid/{{{job.tag}}}", str(int(t.get(key) or 0) + job.value))
+            job.ack(t)
+
+        client.transact(pay)
+
+
+def leave_unfinished(site, monkeypatch, *options):
+    async def fail(writer, page):
+        raise Unauthorized("the credentials were revoked")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PageWriter, "write", fail)
+        site.restore("--ks", "app", *options, code=1)
+
+
 @pytest.mark.parametrize("options", [["--exact", "--yes"], ["--overwrite"], ["--if-absent"]], ids=lambda each: each[0])
-def test_job_that_runs_as_soon_as_it_is_restored_keeps_its_effect(tmp_path, monkeypatch, options):
+def test_job_that_runs_as_soon_as_it_can_keeps_its_effect(tmp_path, monkeypatch, options):
     def work():
         while job := queue.claim():
             with job:
@@ -35,6 +63,79 @@ def test_job_that_runs_as_soon_as_it_is_restored_keeps_its_effect(tmp_path, monk
     monkeypatch.setattr(restore, "_PAGES_IN_FLIGHT", 1)
     monkeypatch.setattr(PageWriter, "write", write_and_work)
     result = site.restore("--until", moment, "--ks", "app", "--tag", "acme", *options)
+    site.world.timeline.run(1)
+    work()
     assert result.keyspaces["app"]["restored"] == 2 * len(TICKETS)
     assert dict(tickets.items()) == dict.fromkeys(TICKETS, "open, done")
     assert len([*client.scan("mail/")]) == len(TICKETS)
+
+
+@pytest.mark.parametrize("option", ["--if-absent", "--overwrite"])
+def test_job_that_may_have_been_finished_is_restored_as_set_aside(tmp_path, monkeypatch, option):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    client, queue = site.client, site.client.queue("job/", int)
+    queue.put(100, tag="acme"), queue.put(1, tag="acme", delay_ms=30_000)
+    name = site.back_up()
+    pay_all(client)
+    result = site.restore("--at", name, "--ks", "app", "--tag", "acme", option)
+    assert result.keyspaces["app"]["set_aside"] == 1
+    assert "app: 1 missing job is now set aside" in result.stderr
+    site.restore("--at", name, "--ks", "app", "--tag", "acme", option)
+    site.world.timeline.run(30)
+    pay_all(client)
+    assert client.get("paid/{acme}").value == b"101"
+    (failed,) = queue.failed()
+    assert (failed.value, "may have been finished" in failed.error) == (100, True)
+
+
+def test_exact_restore_brings_back_a_finished_job_and_undoes_its_work(tmp_path, monkeypatch):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    client = site.client
+    client.queue("job/", int).put(100, tag="acme")
+    name = site.back_up()
+    pay_all(client)
+    assert "set_aside" not in site.restore("--at", name, "--ks", "app", "--exact", "--yes").keyspaces["app"]
+    assert not client.exists("paid/{acme}")
+    pay_all(client)
+    assert client.get("paid/{acme}").value == b"100"
+
+
+@pytest.mark.parametrize("retry_writes", [False, True])
+@pytest.mark.parametrize("selection", ["--tag", "--partitions"])
+def test_worker_pages_past_fenced_jobs(tmp_path, monkeypatch, selection, retry_writes):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    world, client = site.world, client_of(site.world, keyspace="app", retry_writes=retry_writes)
+    queue, fenced = client.queue("job/", int), world.partition_of("app", b"{acme}")
+    other = next(tag for tag in "abcdefgh" if world.partition_of("app", b"{%b}" % tag.encode()) != fenced)
+    client.transact(lambda t: [queue.within(t).put(1, tag="acme") for _ in range(600)])
+    running = queue.claim()
+    selected = "acme" if selection == "--tag" else str(fenced)
+    leave_unfinished(site, monkeypatch, "--at", site.back_up(), selection, selected, "--overwrite")
+    started_at = world.timeline.now
+    with running:
+        pass
+    for number in range(3):
+        queue.put(number, tag=other)
+        with queue.claim() as job:
+            assert (job.tag, job.value) == (other, number)
+    assert queue.claim() is None
+    assert world.timeline.now < started_at + (0.5 if selection == "--tag" else 3)
+
+
+def test_operator_abandons_a_restore_with_the_command_in_the_error(tmp_path, monkeypatch):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    client = site.client
+    client.put("{acme}", "1"), client.put("{globex}", "1")
+    name = site.back_up()
+    for tenant in ("acme", "globex"):
+        leave_unfinished(site, monkeypatch, "--at", name, "--tag", tenant, "--exact", "--yes")
+    first = site.world.topology.state.fences[0]
+    assert first.command == f"kvbus restore {tmp_path} --ks app --at {name} --tag acme --exact"
+    for key, keeps_marker in (("{globex}", True), ("{acme}", False)):
+        with pytest.raises(NoQuorum) as caught:
+            client.put(key, "2")
+        arguments = caught.value.message.rpartition("kvbus ")[2].split()
+        assert json.loads(CliRunner().invoke(app, [*arguments, "-o", "json"]).stdout)["keyspaces"] == ["app"]
+        client.put(key, "2")
+        assert client.exists(MARKER_KEY) == keeps_marker
+    assert "there is no unfinished restore" in CliRunner().invoke(app, arguments).stderr

@@ -95,10 +95,14 @@ def test_merge_in_place_does_not_bring_back_a_removed_quota():
 @pytest.mark.parametrize("way", WAYS, ids=str)
 @pytest.mark.parametrize("into", [None, "created"])
 def test_repeated_restore_applies_the_settings_that_its_first_run_has_left(into, way):
+    def write_first_key():
+        if way.get("if_absent"):
+            world.client(keyspace=into or "default").put("key-0", "1")
+
     saved, world = SavedKeyspace(cluster("cp", 1, history_ms=60_000)), new_cluster("cp")
     saved.use(world)
     world.client().admin("keyspace", {"name": "unrelated", "mode": "cp"})
-    saved.client.after["put"] = lambda: (world.client(keyspace=into or "default").put("key-0", "1"), interrupt())
+    saved.client.after["put" if way.get("if_absent") else "put_many"] = lambda: (write_first_key(), interrupt())
     with pytest.raises(Unauthorized):
         saved.restore(into, **way)
     assert world.keyspace(into or "default").history_ms == 0

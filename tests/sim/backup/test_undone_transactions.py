@@ -50,16 +50,6 @@ def test_restore_of_missing_keys_leaves_all_ids_valid():
     assert pay(client, "anna").replayed
 
 
-def test_transaction_that_commits_during_the_restore_counts_as_undone():
-    world = shop()
-    saved, client = SavedKeyspace(world), world.client()
-    # The first put stores the restore's marker.
-    saved.client.before["put"] = lambda: pay(client, "anna")
-    saved.restore()
-    assert client.get("anna/balance").value == b"100"
-    assert_unknown(client, "anna")
-
-
 def test_interrupted_restore_counts():
     def interrupt():
         raise Unauthorized("the credentials were revoked")
@@ -70,6 +60,7 @@ def test_interrupted_restore_counts():
     saved.client.before["put"] = interrupt
     with pytest.raises(Unauthorized, match="unfinished"):
         saved.restore()
+    client.admin("lift_fence", {"fence": world.topology.state.fences[0].id})
     assert_unknown(client, "anna")
 
 

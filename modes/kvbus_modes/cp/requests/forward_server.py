@@ -15,6 +15,8 @@ from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.replicas import Replicas
 from kvbus_modes.cp.requests.dispatch import Dispatcher
 from kvbus_modes.cp.requests.group_request import (
+    GroupRequest,
+    RestorePuts,
     read_forward,
     result_count,
 )
@@ -41,9 +43,10 @@ class ForwardServer:
         if not self._forward_deduplicator.accept(peer, head.batch):
             return
         if group_request.group not in self._replicas.groups or (
-            head.epoch != self._context.topology.epoch and self._predates_loss(group_request.group, head)
+            head.epoch != self._context.topology.epoch and self._needs_same_epoch(group_request, head)
         ):
-            # The sender will soon learn the topology in which the replica has moved or the revisions were raised.
+            # The sender will soon learn the topology in which the replica has moved or the revisions were raised. This
+            # node will soon learn the fence of a restore.
             self._respond(peer, head, NotLeader(None, False), 0, now, out)
             return
         respond = partial(self._respond, peer, head)
@@ -53,9 +56,12 @@ class ForwardServer:
             return
         self._dispatcher.begin(group_request, respond, now, out, from_peer=True, may_forward=may_relay)
 
-    def _predates_loss(self, group_id: int, head: Head) -> bool:
-        loss = self._context.topology.state.losses.groups.get(group_id)
-        return loss is not None and head.epoch < loss.epoch
+    def _needs_same_epoch(self, request: GroupRequest, head: Head) -> bool:
+        """Return whether the sender does not know a loss of the group, or this node does not know a restore's fence."""
+        topology = self._context.topology
+        loss = topology.state.losses.groups.get(request.group)
+        is_fence_unknown = isinstance(request, RestorePuts) and request.restore_id > topology.epoch
+        return is_fence_unknown or (loss is not None and head.epoch < loss.epoch)
 
     def _respond(
         self,

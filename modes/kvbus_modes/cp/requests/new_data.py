@@ -1,11 +1,6 @@
 """Separates new data, which a full disk refuses, from the writes that can free space."""
 
-from collections.abc import Sequence
-from dataclasses import replace
-
-from kvbus.core.tick import Effects
 from kvbus.errors import ClientError
-from kvbus_modes.cp.frames import NotLeader, OperationResult
 from kvbus_modes.cp.requests.group_request import (
     GroupRequest,
     Puts,
@@ -25,22 +20,8 @@ def new_data_bytes(request: GroupRequest) -> int:
 
 def keep_deletes(request: PendingRequest, error: ClientError) -> bool:
     """Reduce a batch of puts and deletes to the deletes, and return whether it has any. The puts get ``error``."""
-    whole, respond = request.group_request, request.on_response
+    whole = request.group_request
     if not isinstance(whole, Puts) or whole.kind != "put" or None not in whole.values:
         return False
-    deletes = [at for at, value in enumerate(whole.values) if value is None]
-
-    def respond_to_all(response: Sequence[OperationResult] | NotLeader, term: int, now: float, out: Effects) -> None:
-        if not isinstance(response, NotLeader):
-            results = dict(zip(deletes, response, strict=True))
-            response = [results.get(at, error) for at in range(len(whole.keys))]
-        respond(response, term, now, out)
-
-    request.on_response = respond_to_all
-    request.group_request = replace(
-        whole,
-        keys=[whole.keys[at] for at in deletes],
-        values=[None] * len(deletes),
-        expected=[whole.expected[at] for at in deletes],
-    )
+    request.refuse_rows({at: error for at, value in enumerate(whole.values) if value is not None})
     return True

@@ -1,0 +1,81 @@
+"""The topology changes that open and lift the fence of a restore. Source: ADMIN_PROTOCOL.md, "Restore fences"."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple, cast
+
+from kvbus.core.backup.selection import KeySelection
+from kvbus.core.topology.document import Document
+from kvbus.core.topology.features import RESTORE_FENCES
+from kvbus.core.topology.fences import RestoreFence
+from kvbus.errors import BadRequest, TooLarge
+
+_MAX_FENCES = 64
+"""The fences of one keyspace. A node compares each write with all of them."""
+_MAX_SELECTION_BYTES = 1024
+_MAX_COMMAND_CHARACTERS = 4096
+
+
+class FenceRequest(NamedTuple):
+    """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen."""
+
+    fences: Sequence[RestoreFence]
+    epoch: int
+
+    @classmethod
+    def parse(cls, fields: Mapping[str, object]) -> FenceRequest:
+        """Read the fields of ``admin.fence``.
+
+        Raises:
+            ClientError: A field is invalid or too long.
+        """
+        names, unreadable = (_list_of(str, fields, name) for name in ("keyspaces", "unreadable"))
+        partitions = frozenset(_list_of(int, fields, "partitions"))
+        match fields.get("prefix", b""), fields.get("tag", b""), fields.get("command", ""), fields.get("epoch"):
+            case bytes(prefix), bytes(tag), str(command), int(epoch):
+                pass
+            case _:
+                raise BadRequest("prefix and tag must be byte strings, command a text, and epoch an integer")
+        if max(len(prefix), len(tag)) > _MAX_SELECTION_BYTES:
+            raise TooLarge(f"the prefix and the tag of a restore may have {_MAX_SELECTION_BYTES} bytes each")
+        selection, command = KeySelection(prefix, tag), command if len(command) <= _MAX_COMMAND_CHARACTERS else ""
+        fences = [RestoreFence(0, name, selection, partitions, name in unreadable, command) for name in names]
+        return cls([*dict.fromkeys(fences)], epoch)
+
+    def open(self, document: Document) -> Document:
+        """Add the fences, unless that has happened after ``epoch``. They replace the fences that they cover.
+
+        A keyspace need not exist yet, so that a restore can create it behind its fence.
+
+        Raises:
+            ClientError: A keyspace is being switched or has too many fences.
+        """
+        if set(self.fences) <= {each._replace(id=0) for each in document.fences if each.id > self.epoch}:
+            return document
+        after = document.next()
+        kept = [each for each in document.fences if not any(new.covers(each) for new in self.fences)]
+        for new in self.fences:
+            name = new.keyspace
+            if any(partition not in range(len(document.owners)) for partition in sorted(new.partitions)):
+                raise BadRequest(f"partitions must be numbers from 0 to {len(document.owners) - 1}")
+            if document.switch is not None and document.switch.target.name == name:
+                raise BadRequest(f"the mode of {name} is being switched; restore it when the switch has ended")
+            if sum(each.keyspace == name for each in kept) >= _MAX_FENCES:
+                raise BadRequest(
+                    f"{name} has {_MAX_FENCES} unfinished restores; finish or abandon one that kvbus status shows"
+                )
+        opened = [each._replace(id=after.epoch) for each in self.fences]
+        return replace(after, fences=(*kept, *opened), features=tuple(sorted({*after.features, RESTORE_FENCES})))
+
+
+def lift_fences(restore_id: int, document: Document) -> Document:
+    """Remove the fences of one restore, if it still has any."""
+    kept = tuple(each for each in document.fences if each.id != restore_id)
+    return document if kept == document.fences else replace(document.next(), fences=kept)
+
+
+def _list_of[T](kind: type[T], fields: Mapping[str, object], name: str) -> Sequence[T]:
+    items = fields.get(name, ())
+    if not isinstance(items, list | tuple) or any(type(each) is not kind for each in cast("Sequence[object]", items)):
+        raise BadRequest(f"{name} must be a list of {'names' if kind is str else 'integers'}")
+    return cast("Sequence[T]", items)
