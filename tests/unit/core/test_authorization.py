@@ -71,3 +71,9 @@ def test_reader_may_use_an_operation_that_can_write_only_without_writes(op: str)
     for name in OPERATIONS[op].write_fields:
         with pytest.raises(Unauthorized, match="needs write"):
             grant.check(op, {name: [b"anything"]})
+
+
+def test_only_an_administrator_passes_the_fence_of_a_restore():
+    Grant("operator", "admin").check("put", {"restore": 7})
+    with pytest.raises(Unauthorized, match="the field restore needs admin"):
+        Grant("shop", "write").check("put", {"restore": 7})
