@@ -99,13 +99,20 @@ class Location:
             is_complete = not (manifest.degraded or is_restoring)
             self._facts[manifest.name] = BackupFacts(cluster, order, replaces_up_to, is_complete, frozenset(result))
             catalog = Catalog(self.manifests.values())
-            self._delete(catalog.retention(manifest, keep, earlier, backup.existing_keyspaces()).deleted)
+            self._keep_only(catalog.remaining(manifest, keep, earlier, backup.existing_keyspaces()))
             callback(manifest)
 
         driver.run(observed(), finished)
 
-    def _delete(self, names: Sequence[str]) -> None:
-        for name in names:
-            del self.manifests[name]
-        deleted = [self._facts.pop(name) for name in names]
+    def _keep_only(self, remaining: Sequence[Manifest]) -> None:
+        """Delete the other backups. The keyspaces that a reduced backup has lost count as a deleted backup."""
+        kept, deleted = {each.name: each for each in remaining}, list[BackupFacts]()
+        for name, facts in [*self._facts.items()]:
+            if name in kept:
+                self.manifests[name], keyspaces = kept[name], frozenset(kept[name].keyspaces)
+                self._facts[name] = facts._replace(keyspaces=keyspaces)
+                deleted.append(facts._replace(keyspaces=facts.keyspaces - keyspaces))
+            else:
+                del self.manifests[name], self._facts[name]
+                deleted.append(facts)
         self.violation = self.violation or retention_violation(deleted, list(self._facts.values()))
