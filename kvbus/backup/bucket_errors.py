@@ -4,6 +4,8 @@ import re
 from dataclasses import dataclass
 from html import unescape
 
+from kvbus.errors import ConfigError
+
 _STATUS = re.compile(r"non-2xx status code: (\d{3})")
 _CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)")
 _TRANSPORT_CAUSE = re.compile(
@@ -17,6 +19,10 @@ _TRANSIENT_CODE = re.compile(
 """The beginnings of the error codes of S3 and STS that Amazon's SDKs retry, even if the status is 400."""
 _DEFAULT_ADVICE = "check the endpoint, the bucket and the credentials"
 _MAX_CAUSE_LENGTH = 400
+
+
+class ExpiredCredentials(ConfigError):
+    """The store's credentials have expired, and this process cannot renew them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
-from kvbus.backup.bucket_errors import Failure, diagnose
+from kvbus.backup.bucket_errors import ExpiredCredentials, Failure, diagnose
 from kvbus.backup.bucket_settings import BucketSettings, bucket_settings
-from kvbus.backup.stores import ExpiredCredentials
 from kvbus.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -17,10 +17,6 @@ PARTIAL_SUFFIX = ".partial"
 _MISTYPED_URL = re.compile(r"\s*(s3:|(s3[an]|gs|https?|file):/)", re.IGNORECASE)
 
 
-class ExpiredCredentials(ConfigError):
-    """The store's credentials have expired, and this process cannot renew them."""
-
-
 class FileStore(Protocol):
     """A flat store of files in named folders. Several threads may use it at once."""
 

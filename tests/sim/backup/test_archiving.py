@@ -6,10 +6,10 @@ from unittest.mock import ANY
 import pytest
 
 from kvbus.backup import archiver
+from kvbus.backup.bucket_errors import ExpiredCredentials
 from kvbus.backup.periods import prune_archives
 from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Sleep
-from kvbus.backup.stores import ExpiredCredentials
 from kvbus.cli.backup.create import apply_keep
 from kvbus.core.backup.changes import DELETE, PUT, TOUCH
 from kvbus.core.backup.marker import MARKER_KEY

@@ -11,10 +11,11 @@ from time import time
 
 import pytest
 
+from kvbus.backup.bucket_errors import ExpiredCredentials
 from kvbus.backup.driver import Driver
 from kvbus.backup.repository import Repository
 from kvbus.backup.steps import Store, single
-from kvbus.backup.stores import ExpiredCredentials, open_store
+from kvbus.backup.stores import open_store
 from kvbus.cli.backup.create import apply_keep
 from kvbus.errors import ConfigError
 from tests.fake_bucket import FakeS3, private_tls
