@@ -70,6 +70,18 @@ class AsyncOperations(AsyncDriver):
         return self._start(requests.put(FutureOperation, self._defaults, key, value, ctx, options))
 
     @markcoroutinefunction
+    def put_if_absent(self, key: Text, value: Value, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
+        """Create a key of an AP keyspace without replacing a concurrent write. This is not a public interface.
+
+        Several such puts of one key can succeed, so they cannot serve as a lock.
+
+        Raises:
+            Conflict: The key exists. Nothing was written.
+        """
+        params = self._defaults.with_fields((("if_absent", True),))
+        return self._start(requests.put(FutureOperation, params, key, value, None, options))
+
+    @markcoroutinefunction
     def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
         """Read the value of ``key``.
 

@@ -142,7 +142,7 @@ async def _get(call: Call) -> Response:
 
 async def _put(call: Call) -> Response:
     version = await call.user.with_current_settings(partial(_named_version, call))
-    return await _write(call, await _body(call), version)
+    return await _write(call, await read_value(call), version)
 
 
 async def _delete(call: Call) -> Response:
@@ -197,7 +197,8 @@ async def _matching_revision(call: Call) -> _Version:
     return _Version(rev=reply.rev)
 
 
-async def _body(call: Call) -> bytes:
+async def read_value(call: Call) -> bytes:
+    """Read the request's body, up to the keyspace's limit for values."""
     keyspace = call.arguments["keyspace"]
     limit = (await call.user.keyspace(keyspace)).value_bytes
 

@@ -28,6 +28,23 @@ def test_changing_the_ttl_of_a_busy_counter_keeps_its_increments(page, client, k
     assert (reply.value, reply.ttl_ms is None) == (b"101", not typed)
 
 
+@pytest.mark.parametrize("keyspace", ["shop", "cache"])
+def test_new_key_does_not_replace_one_that_is_created_after_the_read(page, client, keyspace):
+    client.put("neighbour", "1", keyspace=keyspace)
+    open_key(page, "neighbour", keyspace)
+    press(page, "New key")
+    page.locator("#name").fill("contested")
+    page.locator("#value").fill("console")
+    with delayed_reply(page, "GET", "/console/key/", partial(press, page, "Save")):
+        client.put("contested", "application", keyspace=keyspace)
+    expect(page.locator("#key-status")).to_contain_text("changed")
+    assert client.get("contested", keyspace=keyspace).value == b"application"
+    page.locator("#name").fill("uncontested")
+    press(page, "Save")
+    expect(page.locator("#key-status")).to_have_text("Saved.")
+    assert client.get("uncontested", keyspace=keyspace).value == b"console"
+
+
 def test_saving_an_unchanged_counter_keeps_its_increments(page, client):
     client.incr("unchanged", keyspace="shop")
     open_key(page, "unchanged", "shop")

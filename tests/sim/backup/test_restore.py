@@ -101,6 +101,25 @@ def test_key_that_no_put_can_store_does_not_block_the_other_keys(error, if_absen
     assert {entry.key: entry.value for entry in entries} == VALUES
 
 
+@pytest.mark.parametrize("settings", [{"conflicts": "newest"}, {"typed": True}], ids=["newest", "typed"])
+def test_if_absent_keeps_a_value_that_is_written_after_its_read(settings):
+    world = cluster("ap", 1, values={"contested": "old", "missing": "old"}, **settings)
+    saved, client = SavedKeyspace(world), world.client()
+    client.delete_many(["contested", "missing"])
+    read = client.get
+
+    def read_and_write(key, **options):
+        reply = read(key, **options)
+        if key == b"contested" and not reply.values:
+            client.put(key, "new")
+        return reply
+
+    saved.client._client.get = read_and_write
+    counts = saved.restore(if_absent=True)["default"]
+    assert [reply.value for reply in client.get_many(["contested", "missing"])] == [b"new", b"old"]
+    assert (counts.restored, counts.present) == (1, 1)
+
+
 def test_repeat_with_if_absent_completes_only_partly_restored_siblings():
     world, values = cluster("ap", 1, values={}), [b"a", b"b", b"c"]
     client, present = world.client(), {"partial": [b"a", b"b"], "resolved": [b"a"], "changed": [b"a", b"x"]}

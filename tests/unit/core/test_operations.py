@@ -95,5 +95,5 @@ def test_forwarded_ap_write_can_carry_all_its_options():
 
 def test_python_client_offers_the_options_of_the_table():
     offered = {name for each in vars(client_options).values() if is_typeddict(each) for name in each.__annotations__}
-    sent_by_the_client_itself = {"expires_at_ms", "persist", "with_leader", "restore"}
+    sent_by_the_client_itself = {"expires_at_ms", "persist", "with_leader", "restore", "if_absent"}
     assert offered - NOT_IN_OPTIONS - {"keyspace"} == set(OPTIONS) - sent_by_the_client_itself

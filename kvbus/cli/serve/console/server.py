@@ -76,6 +76,15 @@ class _Console:
         return [
             Operation("list", "GET", _LIST_PATH, self._keys, "List keys", (keys.KEYSPACE, PREFIX, LIMIT, CURSOR)),
             *writes,
+            Operation(
+                "create",
+                "POST",
+                _KEY_PATH,
+                self._create,
+                "Create an AP key",
+                (keys.KEYSPACE, _KEY, _TTL),
+                has_body=True,
+            ),
             Operation("touch", "PATCH", _KEY_PATH, self._touch, "Set a TTL", (keys.KEYSPACE, _KEY, _TTL, _REV)),
             Operation("inspect", "GET", _KEY_PATH, self._key, "Inspect a key", (keys.KEYSPACE, _KEY)),
             Operation("cluster", "GET", "/console/cluster", self._cluster, "Survey the cluster"),
@@ -95,6 +104,11 @@ class _Console:
 
     async def _key(self, call: Call) -> Response:
         return JSONResponse(await key_view(call, self._monitor.survey()))
+
+    async def _create(self, call: Call) -> Response:
+        value = await keys.read_value(call)
+        reply = await call.user.client.put_if_absent(call.arguments["key"], value, **call.options(_TTL))
+        return JSONResponse({"degraded": reply.degraded})
 
     async def _touch(self, call: Call) -> Response:
         client, key = call.user.client, call.arguments["key"]

@@ -17,9 +17,9 @@ from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Result, Write, decode_
 from kvbus.errors import BadRequest, ClientError
 from kvbus_modes.ap.coordinator.replies import Replies
 from kvbus_modes.ap.coordinator.sloppy_quorum import no_owner_error
-from kvbus_modes.ap.coordinator.write_rules import Versions, WriteRules
+from kvbus_modes.ap.coordinator.write_rules import Versions, WriteRules, with_known
 from kvbus_modes.ap.replica.store import Replica
-from kvbus_modes.ap.versions.siblings import EpochLease, merge
+from kvbus_modes.ap.versions.siblings import EpochLease
 from kvbus_modes.ap.versions.typed_reads import unreadable_state
 from kvbus_modes.ap.versions.typed_writes import WriteContext, apply_writes, needs_read, needs_record
 
@@ -65,7 +65,7 @@ class TypedRules(WriteRules):
         for indices in _by_key(keys, writes):
             results: Sequence[Result | ClientError]
             try:
-                base = _with_known(current[indices[0]], known.get(keys[indices[0]]))
+                base = with_known(current[indices[0]], known.get(keys[indices[0]]))
                 record, results = apply_writes(base, [writes[index] for index in indices], context)
             except ValueError as error:
                 record, results = None, [unreadable_state(error)] * len(indices)
@@ -99,6 +99,7 @@ class TypedRules(WriteRules):
             expiry_ms,
             clock_uncertainty_ms,
             collection_bytes,
+            options.if_absent,
         )
 
 
@@ -110,10 +111,6 @@ def must_read_first(columns: RequestColumns) -> bool:
             if needs_read(decode_write(value)):
                 return True
     return False
-
-
-def _with_known(stored: bytes | None, known: bytes | None) -> bytes | None:
-    return merge(stored, known) if stored and known else stored or known
 
 
 def _by_key(keys: Sequence[bytes], indices: Iterable[int]) -> Iterable[list[int]]:

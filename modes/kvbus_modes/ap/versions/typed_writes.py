@@ -6,10 +6,12 @@ from typing import NamedTuple
 
 from kvbus.core.typed.values import TypedValue
 from kvbus.core.typed.writes import MAX_COLLECTION_BYTES, Draft, Edit, Increment, Result, Touch, Write
-from kvbus.errors import ClientError
+from kvbus.errors import ClientError, Conflict
 from kvbus_modes.ap.versions.record import Sibling, decode_record, encode_record
 from kvbus_modes.ap.versions.siblings import EpochLease, merge
 from kvbus_modes.ap.versions.typed import FIELD, MEMBER, VALUE, Entry, fold, write
+
+KEY_EXISTS = "the key exists already, and nothing was written"
 
 
 class WriteContext(NamedTuple):
@@ -17,6 +19,7 @@ class WriteContext(NamedTuple):
 
     ``expiry_ms`` is None if they set no TTL. A touch then removes the TTL. ``clock_uncertainty_ms`` is how far the
     node's time, ``wall_ms``, may be ahead of the true time. It is 0 while the time is confirmed.
+    With ``if_absent``, a put fails if the key exists, and its entries lose against all concurrent ones.
     """
 
     lease: EpochLease
@@ -25,6 +28,7 @@ class WriteContext(NamedTuple):
     expiry_ms: int | None = None
     clock_uncertainty_ms: int = 0
     collection_bytes: int = MAX_COLLECTION_BYTES
+    if_absent: bool = False
 
 
 def apply_writes(
@@ -72,6 +76,9 @@ def _apply(
     results: list[Result | ClientError] = []
     for each in writes:
         existed = draft.exists
+        if existed and context.if_absent:
+            results.append(Conflict(KEY_EXISTS))
+            continue
         try:
             results.append(draft.apply(each))
         except ClientError as error:
@@ -96,7 +103,7 @@ def _apply(
         state.entries = {key: entry for key, entry in state.entries.items() if key[0] not in changed}
     # All entries of a member are equal, so they save the space of a timestamp.
     new = {
-        name: Entry(0 if name[:1] == MEMBER else context.timestamp, value)
+        name: Entry(0 if name[:1] == MEMBER or context.if_absent else context.timestamp, value)
         for name, value in changed.items()
         if value is not None
     }

@@ -42,7 +42,7 @@ export async function request(method, path, { query = {}, node, version, body } 
   return content;
 }
 
-/** Reads (GET), writes (PUT), touches (PATCH) or deletes (DELETE) a key. */
+/** Reads (GET), writes (PUT), creates (POST), touches (PATCH) or deletes (DELETE) a key. */
 export const keyRequest = (method, { keyspace, key, node }, { ttl_ms, rev, ...options } = {}) =>
   request(method, `console/key/${encodeURIComponent(keyspace)}`, { query: { key, ttl_ms, rev }, node, ...options });
 

@@ -144,7 +144,9 @@ export class KeyEdit {
       // A touch keeps the version, so a TTL that the user has not edited may be outdated.
       const ttls = now.ttls_ms.filter((_, index) => now.values.length === 1 || isAmong(now.values[index], ttlSources));
       const keptMs = longest(ttls.map((ms) => (ms === null ? null : Math.max(1, ms))));
-      const written = await keyRequest("PUT", place, { body, ttl_ms: hasNewTtl || !ttls.length ? typedMs : keptMs, version: shown ?? now });
+      // Without a context or a revision, a plain put would replace a key that another client creates meanwhile.
+      const method = exists(now) || hasContext(now) || now.rev !== null ? "PUT" : "POST";
+      const written = await keyRequest(method, place, { body, ttl_ms: hasNewTtl || !ttls.length ? typedMs : keptMs, version: shown ?? now });
       this.form.source = body;
       return written;
     };
