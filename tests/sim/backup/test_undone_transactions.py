@@ -5,6 +5,8 @@ from contextlib import nullcontext
 import pytest
 
 from kvbus import BadRequest, Client, PossiblyUndone, Unauthorized
+from kvbus.client.api.operation import Operation
+from kvbus.client.api.requests import edit_members
 from tests.sim.support.saved_keyspace import SavedKeyspace
 from tests.sim.support.switches import cluster, switch
 
@@ -42,12 +44,78 @@ def test_only_earlier_ids_on_restored_keys_stop_replaying(confirm_deletions):
     assert saved.warnings == []
 
 
-def test_restore_of_missing_keys_leaves_all_ids_valid():
+def test_restore_of_missing_keys_leaves_the_ids_of_puts_valid():
     world = shop()
     saved, client = SavedKeyspace(world), world.client()
     pay(client, "anna")
     saved.restore(if_absent=True)
     assert pay(client, "anna").replayed
+
+
+def revoke(client, tenant, event="revoke"):
+    return client.txn(delete=[f"{tenant}/balance"], id=f"{tenant}/{event}")
+
+
+@pytest.mark.parametrize("if_absent", [False, True], ids=["empty keyspace", "if absent"])
+def test_deletion_of_a_revived_key_does_not_replay(if_absent):
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    revoke(client, "anna"), revoke(client, "ben")
+    saved.restore(prefix=b"anna/", if_absent=if_absent, overwrite=False)
+    client.put("ben/balance", "created again")
+    with pytest.raises(PossiblyUndone):
+        revoke(client, "anna")
+    assert revoke(client, "ben").replayed
+    assert not revoke(client, "anna", "again").replayed
+    assert revoke(client, "anna").replayed
+    client.put("anna/balance", "created again")
+    assert revoke(client, "anna", "again").replayed
+
+
+def test_deletion_during_a_restore_of_missing_keys_does_not_replay_if_it_is_undone():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    saved.client.after["put"] = lambda: revoke(client, "anna")
+    saved.restore(if_absent=True)
+    assert client.get("anna/balance").value == b"100"
+    with pytest.raises(PossiblyUndone):
+        revoke(client, "anna")
+
+
+def test_repetition_that_would_delete_an_older_key_replays_after_a_restore_of_missing_keys():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    client.put("anna/first", "1")
+    client.txn(delete=["anna/first"], id="anna/revoke")
+    saved.restore(if_absent=True)
+    assert revoke(client, "anna").replayed
+
+
+def test_removal_of_the_last_member_does_not_replay_after_its_set_has_returned():
+    world = cluster("cp", 1, values={}, typed=True)
+    client = world.client()
+    client.add("emptied", "a"), client.add("kept", "a", "b")
+    saved = SavedKeyspace(world)
+
+    def remove(key):
+        # Only the wire protocol lets a caller choose the id of an edit.
+        params = client._defaults.with_fields((("once", b"removal"),))
+        return client._one(edit_members(Operation, params, "remove", key, ["a"], {}))
+
+    remove("emptied"), remove("kept")
+    saved.restore(if_absent=True)
+    with pytest.raises(PossiblyUndone):
+        remove("emptied")
+    assert remove("kept").removed == 1
+
+
+def test_restore_of_missing_keys_does_not_replace_the_record_of_an_overwrite():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    pay(client, "anna")
+    saved.restore(prefix=b"anna/")
+    saved.restore(if_absent=True)
+    assert_unknown(client, "anna")
 
 
 def test_interrupted_restore_counts():

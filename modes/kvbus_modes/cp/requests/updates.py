@@ -6,7 +6,7 @@
 from collections.abc import Sequence
 
 from kvbus.core.topology.restores import RestoredKeys
-from kvbus.core.typed.values import ABSENT, decode_value, encode_value
+from kvbus.core.typed.values import ABSENT, TypedValue, decode_value, encode_value
 from kvbus.core.typed.writes import Draft, Edit, decode_write
 from kvbus.errors import ClientError, Corrupt
 from kvbus_modes.cp.frames import OperationResult
@@ -55,7 +55,10 @@ def evaluate_updates(
     last: tuple[int, bytes] | None = None
     for write, candidates in zip(writes, receipts, strict=True):
         if found := next(filter(receipt_values.get, candidates), None):
-            undone = None if found in written else undone_error(key, found, pending_records, restores)
+            undone = None
+            if restores and found not in written:
+                removes = isinstance(write, Edit) and _removes_present_item(write, draft.typed_value())
+                undone = undone_error(key, found, pending_records, restores, removes_present_item=removes)
             results.append(undone or (0, receipt_values[found]))
             continue
         existed = draft.exists
@@ -80,6 +83,11 @@ def evaluate_updates(
     if last is not None and draft.exists:
         results[last[0]] = index, [last[1]]
     return Change([*written], [*written.values()], [None] * len(written), time_ms, expires_at_ms), results
+
+
+def _removes_present_item(edit: Edit, current: TypedValue) -> bool:
+    present = current.fields if edit.is_map else current.members
+    return any(value is None and name in present for name, value in edit.items.items())
 
 
 def _overwrites(edit: Edit) -> bool:
