@@ -50,7 +50,8 @@ class AbsentKeyRules(WriteRules):
         expiry_ms = columns.options.expires_at_ms if ttl_ms is None else wall_ms + ttl_ms
         # The put must not be repeated to replace the versions that replicas report, as one without a context is.
         columns.contexts = [b""] * len(keys)
-        records, tokens, created = [b""] * len(keys), [b""] * len(keys), dict[bytes, int]()
+        records, created = [b""] * len(keys), dict[bytes, int]()
+        tokens: list[bytes | None] = [None] * len(keys)
         for index, (key, value) in enumerate(zip(keys, columns.values, strict=True)):
             try:
                 base = with_known(current[index], known.get(key))
