@@ -8,9 +8,9 @@ _LOCK = re.compile(rb"\x00?%b[0-9a-f]{20} " % _MARK)
 """Nodes and backups hold a plain value of a typed keyspace after a zero byte."""
 
 
-def new_lock_value(random: bytes, published: bytes) -> bytes:
+def new_lock_value(unique: bytes, published: bytes) -> bytes:
     """Return the value of a lock's key: an id of 32 hexadecimal digits, a space and the holder's own value."""
-    return b"%b%b %b" % (_MARK, random.hex().encode(), published)
+    return b"%b%b %b" % (_MARK, unique.hex().encode(), published)
 
 
 def is_lock(value: bytes) -> bool:
