@@ -11,7 +11,6 @@ from kvbus.core.capabilities import BUILT_IN
 from kvbus.core.locator import Locator
 from kvbus.core.request import DirectGet
 from kvbus.core.tick import Effects, Tick
-from kvbus.core.topology.features import DIRECT_OPTIONS
 from kvbus.core.typed.values import PLAIN, decode_value
 from kvbus.ports.direct_reader import DirectReader, Redirect
 from kvbus.ports.mode import Mode, ModeContext
@@ -31,14 +30,15 @@ class DirectGetHandler:
         self._busy_until = -inf
 
     def apply_topology(self) -> None:
-        """Serve the current keyspaces of the built-in modes, except one that a switch has frozen."""
+        """Serve the current keyspaces of the built-in modes, except those whose reads a switch or a restore stops."""
         topology, previous, self._served = self._context.topology, self._served, {}
         switch = topology.state.switch
-        frozen = switch.target.name if switch is not None and switch.frozen_in else None
+        stopped = [switch.target.name] if switch is not None and switch.frozen_in else []
+        stopped += [each.keyspace for each in topology.state.fences if each.refuses_reads]
         for name, keyspace in self._context.keyspaces.items():
             reader: DirectReader | None = getattr(self._modes.get(keyspace.mode), "direct_reader", None)
             # A third-party mode may extend a built-in one, and it expects to see every get.
-            if reader is not None and keyspace.mode in BUILT_IN and name != frozen:
+            if reader is not None and keyspace.mode in BUILT_IN and name not in stopped:
                 is_unchanged = name in previous and previous[name][0].keyspace == keyspace
                 self._served[name] = previous[name] if is_unchanged else (Locator(topology, keyspace), reader)
 
@@ -49,10 +49,6 @@ class DirectGetHandler:
             name: {dc: reader.quorum_size(locator.keyspace, dc) for dc in dcs}
             for name, (locator, reader) in self._served.items()
         }
-
-    def takes_options(self) -> bool:
-        """Return whether every member accepts ``with_ttl`` and ``any_type`` in a direct get."""
-        return self._context.all_support(DIRECT_OPTIONS)
 
     def step(self, tick: Tick, is_serving: bool, out: Effects) -> None:
         """Reply to the tick's direct gets. The modes must have processed the tick's other input."""

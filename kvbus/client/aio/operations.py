@@ -27,7 +27,7 @@ from kvbus.client.api.requests import FieldChanges, Items, Puts, Revisions, Text
 from kvbus.client.api.scan import Columns, Scan, ScanPage
 from kvbus.client.naming import CLIENT_NAME
 from kvbus.client.replies import DeletedCount, Fields, GetReply, PutReply, TxnReply, UpdateReply
-from kvbus.errors import BadRequest, ClientError
+from kvbus.errors import ClientError
 
 
 class AsyncOperations(AsyncDriver):
@@ -68,6 +68,18 @@ class AsyncOperations(AsyncDriver):
             ClientError: The operation failed for another reason.
         """
         return self._start(requests.put(FutureOperation, self._defaults, key, value, ctx, options))
+
+    @markcoroutinefunction
+    def put_if_absent(self, key: Text, value: Value, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
+        """Create a key of an AP keyspace without replacing a concurrent write. This is not a public interface.
+
+        Several such puts of one key can succeed, so they cannot serve as a lock.
+
+        Raises:
+            Conflict: The key exists. Nothing was written.
+        """
+        params = self._defaults.with_fields((("if_absent", True),))
+        return self._start(requests.put(FutureOperation, params, key, value, None, options))
 
     @markcoroutinefunction
     def get(self, key: Text, **options: Unpack[GetOptions]) -> ReplyFuture[GetReply]:
@@ -740,12 +752,7 @@ class AsyncOperations(AsyncDriver):
 
     async def _next_page(self, scan: Scan, meanwhile: Callable[[], None] | None) -> Columns:
         request = scan.next_page(FutureOperation)
-        try:
-            reply = await (self._start(request) if meanwhile is None else self._overlap(request, meanwhile))
-        except BadRequest as error:
-            if not scan.falls_back(error):
-                raise
-            reply = await self._start(scan.next_page(FutureOperation))
+        reply = await (self._start(request) if meanwhile is None else self._overlap(request, meanwhile))
         page = scan.read_page(reply)
         if scan.reread_options is None:
             return page

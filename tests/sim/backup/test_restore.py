@@ -91,12 +91,33 @@ def test_key_that_no_put_can_store_does_not_block_the_other_keys(error, if_absen
     with pytest.raises(error, match="all other keys were restored"):
         saved.restore("copy", if_absent=if_absent)
     assert saved.warnings[-1].startswith("the key big of copy")
-    entries = world.client(keyspace="copy").scan(b"key", with_values=True)
-    assert {entry.key: entry.value for entry in entries} == VALUES
     assert back_up(world)[0]["copy"].is_restoring
     if error is TooManySiblings:
         with pytest.raises(error, match="all other keys were restored"):
-            saved.restore("copy", if_absent=True)
+            saved.restore("copy", if_absent=if_absent)
+    for fence in world.topology.state.fences:
+        world.client().admin("lift_fence", {"fence": fence.id})
+    entries = world.client(keyspace="copy").scan(b"key", with_values=True)
+    assert {entry.key: entry.value for entry in entries} == VALUES
+
+
+@pytest.mark.parametrize("settings", [{"conflicts": "newest"}, {"typed": True}], ids=["newest", "typed"])
+def test_if_absent_keeps_a_value_that_is_written_after_its_read(settings):
+    world = cluster("ap", 1, values={"contested": "old", "missing": "old"}, **settings)
+    saved, client = SavedKeyspace(world), world.client()
+    client.delete_many(["contested", "missing"])
+    read = client.get
+
+    def read_and_write(key, **options):
+        reply = read(key, **options)
+        if key == b"contested" and not reply.values:
+            client.put(key, "new")
+        return reply
+
+    saved.client._client.get = read_and_write
+    counts = saved.restore(if_absent=True)["default"]
+    assert [reply.value for reply in client.get_many(["contested", "missing"])] == [b"new", b"old"]
+    assert (counts.restored, counts.present) == (1, 1)
 
 
 def test_repeat_with_if_absent_completes_only_partly_restored_siblings():

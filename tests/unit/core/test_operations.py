@@ -69,7 +69,7 @@ def test_options_that_the_oldest_supported_version_lacks_are_gated():
     gated = {name for feature in FEATURES.values() for name in feature.options}
     assert set(MODE_OPTIONS) - gated == {
         "r", "w", "pr", "pw", "cl", "ttl_ms", "expires_at_ms", "keep_ttl", "receipt", "explain", "stale",
-        "canonical",
+        "canonical", "persist", "missing_since", "expect_expiry",
     }  # fmt: skip
 
 
@@ -95,5 +95,5 @@ def test_forwarded_ap_write_can_carry_all_its_options():
 
 def test_python_client_offers_the_options_of_the_table():
     offered = {name for each in vars(client_options).values() if is_typeddict(each) for name in each.__annotations__}
-    sent_by_the_client_itself = {"expires_at_ms", "persist", "with_leader"}
+    sent_by_the_client_itself = {"expires_at_ms", "persist", "with_leader", "restore", "if_absent"}
     assert offered - NOT_IN_OPTIONS - {"keyspace"} == set(OPTIONS) - sent_by_the_client_itself
