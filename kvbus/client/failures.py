@@ -76,7 +76,10 @@ class LockLost(KvbusError):
 
 
 class LeaseLost(KvbusError):
-    """A worker no longer has its job, because another worker has claimed it or it was removed. Nothing was written."""
+    """A worker no longer has its job, because another worker has claimed it or it was removed. Nothing was written.
+
+    ``with job`` also raises this error if the lease has ended and cannot be renewed.
+    """
 
 
 def rejected_field(error: ClientError) -> str | None:

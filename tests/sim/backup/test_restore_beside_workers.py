@@ -5,7 +5,7 @@ import json
 import pytest
 from typer.testing import CliRunner
 
-from kvbus import NoQuorum, Unauthorized
+from kvbus import LeaseLost, NoQuorum, Unauthorized
 from kvbus.backup import restore
 from kvbus.backup.page_writer import PageWriter
 from kvbus.cli.main import app
@@ -120,6 +120,37 @@ def test_worker_pages_past_fenced_jobs(tmp_path, monkeypatch, selection, retry_w
             assert (job.tag, job.value) == (other, number)
     assert queue.claim() is None
     assert world.timeline.now < started_at + (0.5 if selection == "--tag" else 3)
+
+
+@pytest.mark.parametrize("retry_writes", [False, True])
+def test_late_block_does_not_wait_for_a_fence(tmp_path, monkeypatch, retry_writes):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    timeline = site.world.timeline
+    queue = client_of(site.world, keyspace="app", retry_writes=retry_writes).queue("job/", int, lease_ms=5000)
+    queue.put(1, tag="acme")
+    lost, held, runs = queue.claim(), queue.claim(wait_ms=6000), []
+    leave_unfinished(site, monkeypatch, "--at", site.back_up(), "--tag", "acme", "--overwrite")
+    timeline.run(6)
+    started_at = timeline.now
+    with pytest.raises(LeaseLost), lost:
+        runs.append(lost)
+    with held:
+        runs.append(held)
+    assert runs == [held]
+    assert timeline.now < started_at + 0.2
+
+
+@pytest.mark.parametrize("selection", ["--tag", "--partitions"])
+def test_worker_returns_to_the_skipped_jobs_after_the_fence(tmp_path, monkeypatch, selection):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    client, queue = site.client, site.client.queue("job/", int)
+    client.transact(lambda t: [queue.within(t).put(number, tag="acme") for number in range(80)])
+    selected = "acme" if selection == "--tag" else str(site.world.partition_of("app", b"{acme}"))
+    options = "--at", site.back_up(), selection, selected, "--overwrite"
+    leave_unfinished(site, monkeypatch, *options)
+    assert queue.claim(wait_ms=2500) is None
+    site.restore("--ks", "app", *options)
+    assert sorted(queue.claim(wait_ms=3000).value for _ in range(80)) == [*range(80)]
 
 
 def test_operator_abandons_a_restore_with_the_command_in_the_error(tmp_path, monkeypatch):
