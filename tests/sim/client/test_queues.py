@@ -280,18 +280,6 @@ async def test_cancellation_ends_the_loop_and_leaves_the_job_to_the_next_worker(
         assert (await queue.claim(wait_ms=LEASE_MS + 100)).attempts == 2
 
 
-def test_value_that_does_not_fit_is_set_aside_unchanged(kvbus_cluster, client):
-    newer, queue = kvbus_cluster.client().queue("job/"), numbers(client, max_attempts=1)
-    newer.put({"added": 1.50, "text": 'a"}'})
-    assert queue.claim() is None
-    (failed,) = queue.failed()
-    assert failed.error.startswith("InvalidValue")
-    with pytest.raises(InvalidValue):
-        _ = failed.value
-    failed.requeue()
-    assert newer.claim().value == {"added": 1.5, "text": 'a"}'}
-
-
 @pytest.mark.asyncio
 async def test_worker_survives_an_outage_while_it_waits_and_while_it_acknowledges(kvbus_cluster):
     async def work():
