@@ -154,7 +154,8 @@ class LayeredClient(Operations):
             ValueError: A setting is out of range, or the prefix collides with that of one of the client's collections.
         """
         params = resolve_params(self._defaults, {"keyspace": keyspace}, TRANSACT_OPTIONS, "queue")
-        settings, codec = queue_settings(prefix, params, lease_ms, max_attempts), JsonCodec[Any](value_type, exact)
+        settings = queue_settings(prefix, params, lease_ms, max_attempts)
+        codec = JsonCodec[Any](value_type, exact, keeps_unset=True)
         self._collection_registry.add(params.keyspace, prefix, hash_tag=True, owns_prefix=False, is_queue=True)
         runner = Runner(self._caller, self._perform, self._perform_later)
         index = StoredIndex(self, self._new_timer(), params.keyspace, due_index(prefix))
