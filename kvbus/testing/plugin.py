@@ -372,10 +372,18 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object], request: pytest.
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Seed a test that has only fixtures of a wider scope, and fail a test that has missed requested seeds."""
+    """Seed a test that has only fixtures of a wider scope, and fail a test that has missed requested seeds.
+
+    A test also fails if the block of a job has suppressed one of its assertions.
+    """
     if _TEST in item.config.stash:
         item.config.stash[_TEST].follow_cluster()
-    yield
+    with ExitStack() as stack:
+        if _needs_cluster(item):
+            from kvbus.testing.suppressed_assertions import raising_suppressed_assertions
+
+            stack.enter_context(raising_suppressed_assertions(item.path))
+        yield
     seeds, marker = item.config.getoption("--kvbus-seeds"), _marker(item).kwargs
     if seeds and _swept_seed(item) is None and "seed" not in marker and marker.get("mode") != "real":
         for cluster in _simulated_clusters_of(item):

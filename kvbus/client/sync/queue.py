@@ -3,6 +3,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from logging import getLogger
 from math import inf
 from typing import Any
@@ -84,26 +85,15 @@ class Queue[T]:
         Raises:
             ClientError: The cluster was unavailable until the end of the wait, or a retry cannot fix the error.
         """
-        clock, has_warned = self._runner.caller.clock, False
-        deadline = inf if wait_ms is None else clock() + checked_ms("wait_ms", wait_ms) / 1000
-        while True:
-            try:
-                return self._claim(deadline)
-            except ClientError as error:
-                is_permanent = isinstance(error, PERMANENT) and error.details.get("cause") != MEMBER_DOWN
-                if is_permanent or clock() >= deadline:
-                    raise
-                if not has_warned:
-                    _log.warning("the queue %r waits for the cluster: %s", self._settings.prefix, error)
-                has_warned = True
-            self._runner.perform(sleep(max(0.0, min(_OUTAGE_PAUSE_SECONDS, deadline - clock()))))
+        return self._wait_for_job(wait_ms, lambda: False)
 
     def consume(self) -> Jobs[Job[T]]:
         """Claim one job for each step of a loop, without end. The iterator waits for as long as an outage lasts.
 
-        Run each job in a ``with`` block, which acknowledges it, or retries it after an exception.
+        Run each job in a ``with`` block, which acknowledges it, or retries it after an exception. Closing the
+        iterator ends the loop.
         """
-        return Jobs(lambda: self.claim(wait_ms=None))
+        return Jobs(partial(self._wait_for_job, None))
 
     def cancel(self, id: str) -> bool:
         """Remove a job, and return whether it existed. If it is running, its acknowledgement raises ``LeaseLost``."""
@@ -123,7 +113,7 @@ class Queue[T]:
         jobs: Iterator[FailedJob[T]] = iter(())
         page: IndexPage | None = None
 
-        def next_job() -> FailedJob[T] | None:
+        def next_job(_is_closed: Callable[[], bool]) -> FailedJob[T] | None:
             nonlocal jobs, page
             while (job := next(jobs, None)) is None and (page is None or page.cursor is not None):
                 found = self._query(equal=["null"], limit=_FAILED_PAGE_JOBS, cursor=page and page.cursor)
@@ -143,10 +133,26 @@ class Queue[T]:
             max([0, *(first.time_ms - (row.record.due_ms or 0) for row in rows_of(first))]),
         )
 
-    def _claim(self, deadline: float) -> Job[T] | None:
+    def _wait_for_job(self, wait_ms: int | None, is_closed: Callable[[], bool]) -> Job[T] | None:
+        clock, has_warned = self._runner.caller.clock, False
+        deadline = inf if wait_ms is None else clock() + checked_ms("wait_ms", wait_ms) / 1000
+        while not is_closed():
+            try:
+                return self._claim(deadline, is_closed)
+            except ClientError as error:
+                is_permanent = isinstance(error, PERMANENT) and error.details.get("cause") != MEMBER_DOWN
+                if is_permanent or clock() >= deadline:
+                    raise
+                if not has_warned:
+                    _log.warning("the queue %r waits for the cluster: %s", self._settings.prefix, error)
+                has_warned = True
+            self._runner.perform(sleep(max(0.0, min(_OUTAGE_PAUSE_SECONDS, deadline - clock()))))
+        return None
+
+    def _claim(self, deadline: float, is_closed: Callable[[], bool]) -> Job[T] | None:
         head, perform = self._head, self._runner.perform
         earlier_polls = head.polls
-        while True:
+        while not is_closed():
             if (claim := perform(head.claim_next())) is not None:
                 job = Job(self._runner, claim, self._codec)
                 try:
@@ -163,6 +169,7 @@ class Queue[T]:
                 return None
             else:
                 perform(head.wait(deadline))
+        return None
 
     def _query(self, **arguments: Any) -> IndexPage:
         index, keyspace = self._index.definition, self._settings.params.keyspace
@@ -206,14 +213,14 @@ class QueueInTransaction[T]:
 class Jobs[J](Iterator[J]):
     """An iterator over jobs. Unlike a generator, it can continue after an error."""
 
-    def __init__(self, next_job: Callable[[], J | None]) -> None:
+    def __init__(self, next_job: Callable[[Callable[[], bool]], J | None]) -> None:
         self._next_job, self._is_closed = next_job, False
 
     def __next__(self) -> J:
-        if self._is_closed or (job := self._next_job()) is None:
+        if self._is_closed or (job := self._next_job(lambda: self._is_closed)) is None:
             raise StopIteration
         return job
 
     def close(self) -> None:
-        """End the iteration before its next step."""
+        """End the iteration, even if it is waiting for a job. Any thread or signal handler may call this method."""
         self._is_closed = True
