@@ -3,6 +3,7 @@
 from functools import partial
 
 from kvbus.client.api import requests
+from kvbus.client.api.own_writes import OwnWrites
 from kvbus.client.api.procedures import Caller, Procedure, reply_to
 from kvbus.client.api.transactions import Attempt
 from kvbus.client.collection.keys import Part
@@ -12,7 +13,7 @@ from kvbus.client.jobs.records import HEADER_BYTES, Record, Row, job_key, stored
 from kvbus.client.jobs.settings import QueueSettings, checked_ms
 from kvbus.client.values.json_codec import JsonCodec
 from kvbus.core.indexes.encoding import INVALID, parse
-from kvbus.errors import Conflict, TooLarge, Unsupported
+from kvbus.errors import BadRequest, Conflict, TooLarge, Unsupported
 
 _NAME_BYTES = 12
 
@@ -24,6 +25,11 @@ class Producer[T]:
         self._caller, self.settings, self._codec, self._hello = caller, settings, codec, hello
 
     def put(self, value: T, delay_ms: int, tag: Part | None) -> Procedure[str]:
+        if OwnWrites.is_inside_transact():
+            raise RuntimeError(
+                "the function of transact() may run several times, and put() would add a job in each run; use "
+                "queue.within(t).put(), or put the job after the transaction; the job was not added"
+            )
         name, payload = self._new_job(value, delay_ms)
         job_id = name if tag is None else tagged_id(name, stored_tag(tag))
         key, record = job_key(self.settings.prefix, job_id), (yield from self._record(payload, delay_ms))
@@ -51,8 +57,23 @@ class Producer[T]:
         return True
 
     def _write(self, attempt: Attempt, job_id: str, payload: bytes, delay_ms: int) -> Procedure[None]:
-        key = job_key(self.settings.prefix, job_id, tag_among(attempt.known_keys()))
-        attempt.write(key, (yield from self._record(payload, delay_ms)), None, keep_ttl=False)
+        record = yield from self._record(payload, delay_ms)
+        tag = yield from self._tag_of(attempt.known_keys())
+        attempt.write(job_key(self.settings.prefix, job_id, tag), record, None, keep_ttl=False)
+
+    def _tag_of(self, keys: list[bytes]) -> Procedure[str | None]:
+        """Return the hash tag of a transaction. With the placement ``tags``, a key without one is its own tag."""
+        if (tag := tag_among(keys)) is not None or not keys:
+            return tag
+        facts, _ = yield from self._hello.read(self._caller, self.settings.params)
+        if facts.keyspace(self.settings.params.keyspace).placement != "tags":
+            return None
+        if b"}" in keys[0]:
+            raise BadRequest(
+                f"a job cannot take the key {keys[0]!r} as its hash tag, because a tag ends at a closing brace; give "
+                "the key a hash tag, as in '{acme}/order'; nothing was written"
+            )
+        return keys[0].decode(errors="surrogateescape")
 
     def _new_job(self, value: T, delay_ms: int) -> tuple[str, bytes]:
         checked_ms("delay_ms", delay_ms)

@@ -62,6 +62,7 @@ class Queue[T]:
             tag: The first key part of the records that the transaction of the job's acknowledgement will change.
 
         Raises:
+            RuntimeError: The call is inside the function of ``transact``, which may be repeated. Use :meth:`within`.
             InvalidValue: The value does not fit the queue's type.
             TooLarge: The value leaves less than 512 bytes of the keyspace's value limit.
             RequestTimeout: The outcome is unknown. The job may still be added.
@@ -101,7 +102,7 @@ class Queue[T]:
             raise TypeError(f"the id of a job is the str that put() returns, not {type(id).__name__}")
         key, keyspace = job_key(self._settings.prefix, id), self._settings.params.keyspace
         if id.endswith("@"):
-            # The job was the first part of its transaction, so its id does not include the tag.
+            # The job's transaction had no key with braces yet, so its id does not include the tag.
             for entry in self._client.scan(self._index.definition.prefix, keyspace=keyspace):
                 if id_in(entry.key) == id:
                     key = entry.key
@@ -205,7 +206,7 @@ class QueueInTransaction[T]:
         """Add a job when the transaction commits, and return its id. See :meth:`Queue.put`.
 
         By default, the job takes the hash tag of the transaction's other keys, whether they are used before or after
-        this call.
+        this call. A key without braces is its own tag.
         """
         return self._producer.put_within(self._attempt, value, delay_ms, tag)
 
