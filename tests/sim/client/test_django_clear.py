@@ -1,11 +1,13 @@
 """Django's ``clear`` deletes the keys of its own cache, and no others."""
 
+import pickle
+
 import pytest
 
 from kvbus.contrib.django import KvbusCache
 
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": "cp"})
-PREFIXES = ("", "sessions", "shop", "shop:admin", "shop:2fa", "shopping", "s.op")
+PREFIXES = ("", "sessions", "shop", "shop:admin", "shop:2fa", "shop:2", "shopping", "s.op")
 
 
 @pytest.mark.parametrize("own_version", [1, "a1+b"])
@@ -34,3 +36,37 @@ def test_clear_finds_the_keys_of_another_format(kvbus_cluster, backend, function
     cache.set("key", 1)
     cache.clear()
     assert not cache.has_key("key")
+
+
+def tenant_key(key, prefix, version):
+    return f"acme:{prefix}:{version}:{key}"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [{"KEY_PREFIX": "sessions"}, {"KEY_PREFIX": "sessions", "KEY_FUNCTION": tenant_key}, {"KEY_PREFIX": "pages"}],
+)
+def test_clear_with_a_key_function_spares_other_caches(kvbus_cluster, other):
+    pages = KvbusCache(kvbus_cluster.url(), {"KEY_PREFIX": "pages", "KEY_FUNCTION": tenant_key})
+    sessions = KvbusCache(kvbus_cluster.url(), other)
+    for cache in (pages, sessions):
+        cache.set("set", 1)
+        cache.set_many({"many": 2})
+        cache.add("added", 3)
+        cache.set("counted", 3)
+        cache.incr("counted")
+    pages.clear()
+    stored = {"set": 1, "many": 2, "added": 3, "counted": 4}
+    assert (pages.get_many(stored), sessions.get_many(stored)) == ({}, stored)
+
+
+@pytest.mark.parametrize("function", [None, tenant_key])
+def test_values_are_shared_with_a_version_that_writes_no_mark(kvbus_cluster, function):
+    cache = KvbusCache(kvbus_cluster.url(), {"KEY_PREFIX": "pages", "KEY_FUNCTION": function})
+    with kvbus_cluster.client() as client:
+        cache.set("new", [1])
+        client.put(f"django/{cache.make_key('old')}", pickle.dumps([2]))
+        assert pickle.loads(client.get(f"django/{cache.make_key('new')}").value) == [1]  # noqa: S301
+    assert cache.get("old") == [2]
+    cache.clear()
+    assert cache.get_many(["new", "old"]) == {}
