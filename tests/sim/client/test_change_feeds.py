@@ -75,6 +75,26 @@ async def test_asyncio_collection_follows_one_hash_tag(kvbus_cluster):
     assert (received, len(cursor)) == ([ItemChange(("acme", 1), 2), ItemChange(("acme", 1), None)], 29)
 
 
+def test_feed_of_a_collection_with_a_hash_tag_omits_a_nested_one_and_takes_an_earlier_cursor(single):
+    client = single.client()
+    orders, lines = (client.collection(prefix, int, hash_tag=True) for prefix in ("order/", "order/lines/"))
+    cursors = next(orders.changes()).cursor, next(client.changes("order/")).cursor
+    lines.put(("acme", 1, 1), 1)
+    orders.put(("acme", 1), 2)
+    for cursor in cursors:
+        assert next_changes(orders.changes(after=cursor)).changes == [ItemChange(("acme", 1), 2)]
+
+
+@pytest.mark.asyncio
+async def test_watch_of_a_collection_with_a_hash_tag_omits_a_nested_one(kvbus_cluster):
+    async with kvbus_cluster.async_client() as client:
+        orders, lines = (client.collection(prefix, int, hash_tag=True) for prefix in ("order/", "order/lines/"))
+        await lines.put(("acme", 1, 1), 1)
+        await orders.put(("acme", 1), 2)
+        async with orders.watch() as changes:
+            assert [await anext(changes), await anext(changes)] == [(("acme", 1), 2), (None, None)]
+
+
 def test_invalid_value_stops_a_collections_feed_unless_it_is_skipped(single):
     client = single.client()
     numbers = client.collection("n/{a}/", int)

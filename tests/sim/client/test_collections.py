@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import count, permutations
+from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -17,6 +18,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field, RootModel
 
 from kvbus import BadRequest, ConfigError, InvalidValue, Siblings
+from kvbus.client.collection.cursors import cursor_text
 from kvbus.client.values.json_codec import JsonCodec
 from tests.programs import output_of
 from tests.sim.support.worlds import settled_world
@@ -351,7 +353,7 @@ def test_only_a_whole_listing_works_if_the_placement_ignores_the_hash_tag(client
     log = client.collection(prefix, int, keyspace="cp-keys", hash_tag=True)
     log.put_many({("acme", number): number for number in range(12)})
     assert len(log.page().items) == len(list(log.keys(("acme",)))) == 12
-    with pytest.raises(BadRequest, match="cp-keys has the placement keys"):
+    with pytest.raises(BadRequest, match="cp-keys has placement keys"):
         list(log.items(("acme",), limit=10))
 
 
@@ -399,3 +401,36 @@ def test_stored_key_is_decoded_by_its_own_collection_only(world, hash_tag):
     assert (orders.decode_key(entry.key), users.decode_key(entry.key)) == (("a b", 7), None)
     with pytest.raises(InvalidValue):
         orders.decode_key(entry.key + b"!")
+
+
+@pytest.mark.parametrize("keyspace", ["cp-tags", "ap-one"])
+def test_a_collection_with_a_hash_tag_omits_a_nested_collection(client, prefix, keyspace):
+    orders, lines = (client.collection(prefix + name, int, keyspace=keyspace, hash_tag=True) for name in ("", "lines/"))
+    orders.put(("acme", 1), 1)
+    lines.put(("acme", 1, 1), 2)
+    assert list(orders.items()) == orders.page().items == [(("acme", 1), 1)]
+    assert (orders.count(), orders.clear(), lines.count()) == (1, 1, 1)
+
+
+def test_a_hash_tag_does_not_let_clear_take_an_empty_prefix(client):
+    with pytest.raises(ValueError, match="the prefix is empty"):
+        client.collection("", hash_tag=True).clear()
+
+
+@pytest.mark.parametrize("keyspace", ["cp-keys", "ap-keys"])
+def test_the_shortest_page_of_a_hash_tag_is_refused_if_the_placement_does_not_sort(client, prefix, keyspace):
+    log = client.collection(prefix, int, keyspace=keyspace, hash_tag=True)
+    log.put(("acme", 1), 1)
+    for read in (lambda: log.page(("acme",), limit=1), lambda: list(log.keys(("acme",), limit=1))):
+        with pytest.raises(BadRequest, match=f"{keyspace} has placement keys"):
+            read()
+
+
+def test_a_page_takes_the_cursor_of_a_scan_that_also_listed_a_nested_collection(client, prefix):
+    """Version 0.12.0 issued such cursors."""
+    orders, lines = (client.collection(prefix + name, int, keyspace="cp-one", hash_tag=True) for name in ("", "lines/"))
+    orders.put(("acme", 1), 1)
+    lines.put_many({("acme", number): 2 for number in range(3)})
+    position = client.scan_page(prefix, page_keys=1, keyspace="cp-one").cursor
+    cursor = cursor_text(crc32(f"cp-one{prefix}".encode()).to_bytes(4) + position)
+    assert orders.page(cursor=cursor).items == [(("acme", 1), 1)]

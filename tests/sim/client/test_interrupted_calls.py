@@ -437,7 +437,7 @@ def test_listing_that_is_not_sorted_keeps_raising(kvbus_cluster):
         orders.put_many({("acme", number): number for number in range(30)})
         keys = orders.keys(("acme",), limit=20)
         for _ in range(31):
-            with pytest.raises(BadRequest, match="not sorted"):
+            with pytest.raises(BadRequest, match="has placement keys"):
                 list(keys)
 
 
@@ -452,7 +452,9 @@ def test_keyboard_interrupt_during_decoding_skips_no_value(kvbus_cluster):
     with kvbus_cluster.client() as client:
         orders = client.collection("order/", Annotated[int, AfterValidator(validate)], hash_tag=True)
         orders.put_many({("acme", number): number for number in range(3)})
-        items = orders.items(("acme",), limit=3)
+        # A page with another program's key is decoded row by row.
+        client.put("order/{acme}#x y", "3")
+        items = orders.items(("acme",))
         interrupts += [0, 1, 2]
         for number in range(3):
             with pytest.raises(KeyboardInterrupt):
