@@ -4,11 +4,11 @@ libzmq resolves names on its I/O thread at each reconnect, so one unresponsive n
 process. kvbus therefore resolves names in separate threads and connects sockets to numeric addresses.
 """
 
+from _thread import start_new_thread
 from collections.abc import Callable, Sequence
 from math import inf
 from queue import Empty, SimpleQueue
 from socket import SOCK_STREAM, getaddrinfo
-from threading import Thread
 
 from kvbus.core.addresses import join_address, split_address
 
@@ -57,7 +57,8 @@ class Resolver:
         self._started_at[host] = now
         self._open[host] = self._open.get(host, 0) + 1
         try:
-            Thread(target=self._run, args=(host, now), name=f"lookup of {host}", daemon=True).start()
+            # ``Thread.start`` takes locks that stay taken if a signal handler interrupts a reconnecting client.
+            start_new_thread(self._run, (host, now))
         except RuntimeError:
             if self._may_wait:
                 self._run(host, now)

@@ -1,9 +1,10 @@
 """The socket pool, which opens, closes, reads and writes connections on behalf of the state machine."""
 
 import os
+from _thread import start_new_thread
 from collections.abc import Callable
+from contextlib import suppress
 from random import random
-from threading import Thread
 from time import monotonic
 from typing import Any
 from weakref import finalize
@@ -45,20 +46,36 @@ def _descriptor_shortage(files: int) -> str:
     return ""
 
 
-def _close_all(process: int, context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, DealerConnection]) -> None:
-    # A forked child must not close its parent's sockets.
-    if os.getpid() == process:
-        for connection in connections.values():
-            connection.close()
-        context.term()
+class _Context(zmq.Context[zmq.Socket[bytes]]):
+    """A context that only its pool terminates.
+
+    The termination waits for all sockets, and an interrupted call can leave one that nothing closes. Only a pool that
+    is closed in order may therefore terminate its context in a thread of the program.
+    """
+
+    def __del__(self) -> None:
+        """Omit the termination, which would block whichever thread collects the context."""
 
 
-def _close_abandoned(context: zmq.Context[zmq.Socket[bytes]], connections: dict[str, DealerConnection]) -> None:
-    """Close sockets that an exception left in an unknown state. ZeroMQ may block forever on a half-built socket."""
+def _destroy(context: _Context, connections: dict[str, DealerConnection]) -> None:
+    """Close sockets whose state is unknown. This may block forever."""
     for connection in connections.values():
         if not connection.socket.closed:
             connection.close()
     context.destroy(0)
+
+
+def _destroy_in_background(process: int, context: _Context, connections: dict[str, DealerConnection]) -> None:
+    # A forked child must not close its parent's sockets.
+    if os.getpid() == process:
+        _start(_destroy, context, connections)
+
+
+def _start(cleanup: Callable[..., None], *arguments: object) -> None:
+    """Run a cleanup in a new thread. Unlike ``Thread.start``, this takes no lock that an interruption could leak."""
+    # An exiting process may start no further thread, and needs no cleanup.
+    with suppress(RuntimeError):
+        start_new_thread(cleanup, arguments)
 
 
 class SocketPool:
@@ -73,7 +90,7 @@ class SocketPool:
         self.connections: dict[str, DealerConnection] = {}
         self._on_open = on_open
         self._on_close = on_close
-        self._context: zmq.Context[zmq.Socket[bytes]] | None = None
+        self._context: _Context | None = None
         self._finalizer: finalize[..., Any] | None = None
         self._resolver = Resolver(may_wait=True)
         # The connection attempts for nodes that are not currently reachable.
@@ -165,13 +182,23 @@ class SocketPool:
             self._drop(connection)
         self.connections.clear()
         self._rotations.clear()
-        if self._finalizer is not None:
-            self._finalizer()
+        if (context := self._take_context()) is not None:
+            context.term()
 
     def abandon(self) -> None:
-        """Close every socket in the background after an interrupted update, without completing any operation."""
-        if self._finalizer is not None and self._finalizer.detach() is not None:
-            Thread(target=_close_abandoned, args=(self._context, self.connections), daemon=True).start()
+        """Close every socket in the background after an interrupted update, without completing any operation.
+
+        If this call is interrupted too, it can be repeated.
+        """
+        _start(self._close_abandoned)
+
+    def _close_abandoned(self) -> None:
+        if (context := self._take_context()) is not None:
+            _destroy(context, self.connections)
+
+    def _take_context(self) -> _Context | None:
+        """Return the context to the first caller, which must terminate it."""
+        return self._context if self._finalizer is not None and self._finalizer.detach() else None
 
     def _reconnect(self, address: str) -> None:
         """Discard a connection, and open a new one when the backoff allows it."""
@@ -228,12 +255,11 @@ class SocketPool:
         self.connections[address] = connection
         self._on_open(connection)
 
-    def _open_context(self) -> zmq.Context[zmq.Socket[bytes]]:
+    def _open_context(self) -> _Context:
         if self._context is None:
-            self._context = zmq.Context()
-            # Terminating a context blocks until its sockets are closed, so this finalizer closes the sockets first. The
-            # finalizer is disabled at process exit, because another thread may still be using the sockets.
-            finalizer = finalize(self, _close_all, os.getpid(), self._context, self.connections)
+            self._context = _Context()
+            # The finalizer is disabled at process exit, because another thread may still be using the sockets.
+            finalizer = finalize(self, _destroy_in_background, os.getpid(), self._context, self.connections)
             finalizer.atexit = False
             self._finalizer = finalizer
         return self._context

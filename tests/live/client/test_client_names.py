@@ -128,10 +128,10 @@ if child:
 def test_name_is_resolved_when_no_thread_can_be_started(
     node: FakeNode, set_addresses: Tell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_thread: object) -> None:
+    def refuse(*_: object) -> None:
         raise RuntimeError("can't create new thread at interpreter shutdown")
 
     set_addresses("n1.test", "127.0.0.7", "127.0.0.1")
-    monkeypatch.setattr("kvbus.system.dns.Thread.start", refuse)
+    monkeypatch.setattr("kvbus.system.dns.start_new_thread", refuse)
     with Client(f"n1.test:{port_of(node)}") as client:
         client.put("k", "v")
