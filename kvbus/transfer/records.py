@@ -44,7 +44,11 @@ _SIBLING = frozenset({"value", "value_b64", "ttl_ms"})
 
 
 class BadRecord(ValueError):
-    """The input is not a valid record."""
+    """The input is not a valid record. A quote in a table can make it span several ``lines``."""
+
+    def __init__(self, message: str, lines: int = 1) -> None:
+        super().__init__(message)
+        self.lines = lines
 
 
 class NotBase64(BadRecord):

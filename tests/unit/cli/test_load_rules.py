@@ -2,6 +2,7 @@
 
 import gzip
 import json
+from dataclasses import dataclass
 
 import pytest
 
@@ -196,3 +197,20 @@ def test_dump_keeps_its_values_in_the_collection_of_its_keyspace(world, load, du
     collection.put("a", "old")
     load("".join(dumps["shop"]), "--collection", "c/")
     assert dict(collection.items()) == dict.fromkeys("abc", "shop")
+
+
+def test_a_collection_converts_the_texts_of_a_table(world, load):
+    @dataclass
+    class Product:
+        sku: str
+        price: float
+        stock: int = 0
+
+    load("sku,price,stock\n0017,2.50,3\ngreen tea,4,\n", "--key", "sku", "--collection", "product/")
+    products = dict(world.client().collection("product/", Product).items())
+    assert products == {"0017": Product("0017", 2.5, 3), "green tea": Product("green tea", 4.0)}
+
+
+def test_the_summary_counts_the_lines_that_stray_quotes_have_cost(load):
+    output = load("key,value\n" + 'a,"fan\nb,plain\nc,12" pipe\n' * 12, "--ks", "shop", code=1)
+    assert "not loaded: 12, which span 36 lines" in " ".join(output.split())

@@ -1,6 +1,7 @@
 """CSV input with custom column names and encodings, and the CSV output of ``kvbus dump``."""
 
 import csv
+import json
 import re
 from io import BufferedReader, BytesIO, StringIO
 
@@ -212,3 +213,51 @@ def test_header_may_begin_with_a_number_sign() -> None:
 def test_limit_of_the_search_for_the_header_is_named() -> None:
     with pytest.raises(ConfigError, match="no column in the first 10 rows is called 'SKU'"):
         read("note\n" * 10 + "SKU,value\n", Columns("SKU"))
+
+
+@pytest.mark.parametrize(
+    ("closing", "lost"), [('pipe,a 12" pipe\n', 52), ('pipe,12"\n', 52), ('pipe,12",extra\n', 52), ("pipe,12\n", 53)]
+)
+def test_stray_quote_reports_the_lines_that_it_has_cost(closing: str, lost: int) -> None:
+    found = read('key,value\nfirst,1\nopen,"Quiet fan\n' + "k,plain\n" * 50 + f"{closing}last,1\n")
+    line, problem = found[1]
+    assert (line, problem.lines) == (3, lost)
+    assert f"{lost} lines were not loaded, up to line {2 + lost}" in str(problem)
+
+
+def documents(table: str, columns: Columns) -> dict[str, object]:
+    return {key: json.loads(value) for key, value in pairs(read(table, columns)).items()}
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", "|", ", "])
+def test_table_without_a_value_column_loads_as_documents_of_texts(separator: str) -> None:
+    table = 'Stock\n\nName,SKU,Unit price ,ttl_ms,\nÖl,0017,2.50,true,\n"a ""b""",0018, ,\n,,,\nTee,0019\n'
+    assert documents(table.replace(",", separator), Columns("sku")) == {
+        "0017": {"Name": "Öl", "SKU": "0017", "Unit price": "2.50", "ttl_ms": "true"},
+        "0018": {"Name": 'a "b"', "SKU": "0018"},
+        "0019": {"Name": "Tee", "SKU": "0019"},
+    }
+
+
+@pytest.mark.parametrize("title", ["members", "fields", "siblings", "key", "keyspace"])
+def test_document_may_have_the_field_names_of_a_dump(title: str) -> None:
+    assert documents(f"id,name,{title}\na,Anna,3\n", Columns("id")) == {"a": {"id": "a", "name": "Anna", title: "3"}}
+
+
+def test_table_of_only_keys_and_members_still_loads_sets() -> None:
+    assert read('id,members\na,"[""x""]"\n', Columns("id")) == read('key,members\na,"[""x""]"\n')
+
+
+@pytest.mark.parametrize(
+    ("row", "reason"), [(",x", "key must be text"), ("a,2,50", "has no column header"), ("1.2E+11,x", "shortened")]
+)
+def test_row_that_is_no_document_is_reported(row: str, reason: str) -> None:
+    (line, problem), (_, last) = read(f"id,name\n{row}\nb,y\n", Columns("id"))
+    assert (line, reason in str(problem), last.key) == (2, True, b"b")
+
+
+def test_document_has_no_field_without_a_title_or_with_a_repeated_one() -> None:
+    assert "--skip-others" in str(read(",id\n0,a\n", Columns("id"))[0][1])
+    assert documents(",id\n0,a\n", Columns("id", skips_others=True)) == {"a": {"id": "a"}}
+    with pytest.raises(ConfigError, match="two columns called 'name'"):
+        read("id,name,name\na,1,2\n", Columns("id"))

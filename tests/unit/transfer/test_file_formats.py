@@ -7,7 +7,8 @@ import lzma
 import tracemalloc
 from compression import zstd
 from contextlib import suppress
-from io import BufferedReader, BytesIO
+from io import BufferedReader, BytesIO, StringIO
+from itertools import product
 
 import pytest
 from hypothesis import example, given
@@ -428,3 +429,23 @@ def test_metadata_of_an_empty_result_does_not_become_keys(text):
 
 def test_total_rows_without_rows_is_an_ordinary_key():
     assert [key for key, _, _ in read(b'{"total_rows":5,"errors":[]}')[0]] == ["total_rows", "errors"]
+
+
+def test_wrapped_list_loads_however_its_lines_are_broken():
+    tokens = ["{", '"features":', "[", "{", '"id":"a"', "}", ",", '{"id":"b"}', ",", '{"id":"c"}', "]", "}"]
+    for breaks in product(("", "\n"), repeat=len(tokens) - 1):
+        text = "".join(map(str.__add__, tokens, (*breaks, "\n")))
+        found = [entry for _, entry in entries(text.splitlines(keepends=True), Columns("id"))]
+        assert [getattr(entry, "key", entry) for entry in found] == [b"a", b"b", b"c"], text
+
+
+def test_wrapped_list_may_exceed_the_limit_of_a_line(low_limits):
+    text = json.dumps({"features": [{"id": number} for number in range(20)]})
+    assert [type(entry) for _, entry in entries(bounded_lines(StringIO(text)), Columns("id"))] == [Record] * 20
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("first", ['{"id": "a", "parts": [{"size": 1},', '{"id": "a", "parts":', '{"id": "a'])
+def test_json_lines_after_a_truncated_first_line_are_loaded(first, count):
+    lines = [f"{first}\n", *['{"id": "b"}\n'] * count]
+    assert [type(entry) for _, entry in entries(lines, Columns("id"))] == [BadRecord, *[Record] * count]
