@@ -1,5 +1,6 @@
 """A leader evaluates each write on the records that its log, including the writes before it, produces."""
 
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -11,7 +12,7 @@ from kvbus.core.keyspace import Keyspace
 from kvbus.core.topology.restores import RestoredKeys
 from kvbus.core.transaction import Transaction, Write
 from kvbus.core.typed.writes import INCREMENT
-from kvbus.errors import PossiblyUndone
+from kvbus.errors import BadRequest, PossiblyUndone
 from kvbus_modes.cp.raft import entries
 from kvbus_modes.cp.raft.receipts import ReceiptKeys, stored_hours
 from kvbus_modes.cp.raft.removals import RecentRemovals
@@ -184,6 +185,45 @@ def test_an_id_replays_unless_a_later_restore_has_selected_one_of_its_keys():
     assert statuses(early, other, late, late) == ["possibly_undone", "replayed", "committed", "replayed"]
     restores.append(RestoredKeys("default", b"a/2", 6))
     assert statuses(late) == ["possibly_undone"]
+
+
+def status_with_placement_one(leader, once, *keys, mark=None):
+    transaction = Transaction([*keys], {}, dict.fromkeys(keys, Write(b"1")), (), once, mark=mark)
+    last = leader.propose(build_request(transaction, replace(KEYSPACE, placement="one"), HEAD, 0, 1000))[0][-1]
+    return "refused" if isinstance(last, BadRequest) else last[1][0].decode()
+
+
+@pytest.mark.parametrize(
+    ("once", "first", "second", "status"),
+    [
+        (b"order-45", [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"order-45", [b"{acme}a", b"total"], [b"total", b"{bolt}a"], "refused"),
+        (b"order-2027-00045", [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"%032d" % 45, [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"order-45", [b"{acme}a"], [b"{acme}b"], "replayed"),
+        (b"order-45", [b"{new1}a", b"{acme}a"], [b"{new2}a", b"{acme}a"], "replayed"),
+        (b"order-45", [b"{acme}a"], [b"plain"], "replayed"),
+        (b"order-45", [b"plain"], [b"{acme}a"], "replayed"),
+        (b"9F1C2B6E-0D3A-4C55-8E7B-5A6D4F3E2C10", [b"{new1}a"], [b"{new2}a"], "replayed"),
+        (b"9f1c2b6e0d3a4c558e7b5a6d4f3e2c10", [b"{new1}a"], [b"{new2}a"], "replayed"),
+        (bytes.fromhex("9f1c2b6e0d3a4c558e7b5a6d4f3e2c10"), [b"{new1}a"], [b"{new2}a"], "replayed"),
+    ],
+)
+def test_id_that_is_no_uuid_is_refused_if_it_returns_with_only_other_tags(once, first, second, status):
+    leader = Leader()
+    assert status_with_placement_one(leader, once, *first, mark=b"own") == "committed"
+    records = leader.records()
+    assert (status_with_placement_one(leader, once, *second), leader.records()) == (status, records)
+    assert status_with_placement_one(leader, once, *first, mark=b"own") == "committed"
+
+
+def test_receipt_without_tags_replays_for_any_tag(monkeypatch):
+    """Version 0.12.0 writes such receipts."""
+    leader = Leader()
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("kvbus_modes.cp.requests.transactions.owners_of", lambda once, keys: b"")
+        assert status_with_placement_one(leader, b"order-45", b"{acme}a") == "committed"
+    assert status_with_placement_one(leader, b"order-45", b"{bolt}a") == "replayed"
 
 
 def test_only_a_copy_with_the_mark_of_the_receipt_is_no_replay():

@@ -1,0 +1,41 @@
+"""The tenants that own a transaction's id in a keyspace with the placement ``one``.
+
+Such a keyspace has one scope for all ids. Two tenants that both use "order-45" would share a receipt, so the second
+would lose its writes and get the result of the first. A scope for each hash tag would be wrong too, because a
+repetition can name a fresh tag and would then be applied twice. A receipt therefore records its hash tags, and a
+repetition that has only other tags is refused.
+"""
+
+import re
+from collections.abc import Iterable
+from itertools import batched
+from zlib import crc32
+
+from kvbus.core.placement.tags import prefix_tag
+
+_DIGEST_BYTES = 4
+_UUID_BYTES = 16
+# Without dashes, only the version and the variant distinguish a UUID from a padded number.
+_UUID_TEXT = re.compile(
+    rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{12}[1-8][0-9a-f]{3}[89ab][0-9a-f]{15}", re.IGNORECASE
+)
+
+
+def owners_of(once: bytes, keys: Iterable[bytes]) -> bytes:
+    """Return the checksums of the hash tags in ``keys``, or nothing if no other tenant can choose the same id."""
+    if _is_uuid(once):
+        return b""
+    tags = (prefix_tag("tags", key) for key in keys)
+    return b"".join(dict.fromkeys(crc32(tag).to_bytes(_DIGEST_BYTES) for tag in tags if tag))
+
+
+def are_strangers(owners: bytes, others: bytes) -> bool:
+    """Return whether two results of :func:`owners_of` both have tags, but none in common."""
+    recorded, repeated = (batched(each, _DIGEST_BYTES, strict=True) for each in (owners, others))
+    return bool(owners and others) and {*recorded}.isdisjoint(repeated)
+
+
+def _is_uuid(once: bytes) -> bool:
+    """The random ids of ``retry_writes`` and of the gateway have the binary form, so they cost no further record."""
+    is_binary = len(once) == _UUID_BYTES and once.decode(errors="ignore").encode() != once
+    return is_binary or _UUID_TEXT.fullmatch(once) is not None
