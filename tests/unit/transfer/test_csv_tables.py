@@ -249,7 +249,13 @@ def test_table_of_only_keys_and_members_still_loads_sets() -> None:
 
 
 @pytest.mark.parametrize(
-    ("row", "reason"), [(",x", "key must be text"), ("a,2,50", "has no column header"), ("1.2E+11,x", "shortened")]
+    ("row", "reason"),
+    [
+        (",x", "no key in the column 'id'"),
+        ("(2 rows)", "only one cell"),
+        ("a,2,50", "has no column header"),
+        ("1.2E+11,x", "shortened"),
+    ],
 )
 def test_row_that_is_no_document_is_reported(row: str, reason: str) -> None:
     (line, problem), (_, last) = read(f"id,name\n{row}\nb,y\n", Columns("id"))
@@ -261,3 +267,13 @@ def test_document_has_no_field_without_a_title_or_with_a_repeated_one() -> None:
     assert documents(",id\n0,a\n", Columns("id", skips_others=True)) == {"a": {"id": "a"}}
     with pytest.raises(ConfigError, match="two columns called 'name'"):
         read("id,name,name\na,1,2\n", Columns("id"))
+
+
+def test_only_a_last_row_counts_as_totals() -> None:
+    assert [*documents("id,count\nTotal,1\nsum,2\nb,3\n", Columns("id"))] == ["Total", "sum", "b"]
+    (_, first), (line, problem) = read("id,count\na,1\nTotal,1\n\n", Columns("id"))
+    assert (first.key, line, "totals" in str(problem)) == (b"a", 3, True)
+
+
+def test_table_may_be_copied_with_its_markdown_fence() -> None:
+    assert documents("```csv\nid,count\na,1\n```\n", Columns("id")) == {"a": {"id": "a", "count": "1"}}
