@@ -3,6 +3,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from logging import getLogger
 from math import inf
 from typing import Any
@@ -50,7 +51,7 @@ class Queue[T]:
     ) -> None:
         self._client, self._runner, self._index, self._producer, self._codec = client, runner, index, producer, codec
         self._settings = producer.settings
-        self._head = Head(runner.caller, self._settings, index.definition)
+        self._head = Head(runner.caller, self._settings, index.definition, codec)
 
     def put(self, value: T, *, delay_ms: int = 0, tag: Part | None = None) -> str:
         """Add a job, and return its id.
@@ -61,6 +62,7 @@ class Queue[T]:
             tag: The first key part of the records that the transaction of the job's acknowledgement will change.
 
         Raises:
+            RuntimeError: The call is inside the function of ``transact``, which may be repeated. Use :meth:`within`.
             InvalidValue: The value does not fit the queue's type.
             TooLarge: The value leaves less than 512 bytes of the keyspace's value limit.
             Unsupported: The keyspace cannot have the queue's index, so no worker could get the job.
@@ -76,7 +78,8 @@ class Queue[T]:
     def claim(self, *, wait_ms: int | None = 0) -> Job[T] | None:
         """Take a due job for the time of a lease, or return None if none becomes due in time.
 
-        A job whose value does not fit the type is not returned. It counts as a failed attempt.
+        A job whose value does not fit the type is left to other workers. When it has been due for an hour, it is
+        claimed, and the attempt counts as failed.
 
         Args:
             wait_ms: The longest wait in milliseconds. None waits indefinitely.
@@ -84,26 +87,15 @@ class Queue[T]:
         Raises:
             ClientError: The cluster was unavailable until the end of the wait, or a retry cannot fix the error.
         """
-        clock, has_warned = self._runner.caller.clock, False
-        deadline = inf if wait_ms is None else clock() + checked_ms("wait_ms", wait_ms) / 1000
-        while True:
-            try:
-                return self._claim(deadline)
-            except ClientError as error:
-                is_permanent = isinstance(error, PERMANENT) and error.details.get("cause") != MEMBER_DOWN
-                if is_permanent or clock() >= deadline:
-                    raise
-                if not has_warned:
-                    _log.warning("the queue %r waits for the cluster: %s", self._settings.prefix, error)
-                has_warned = True
-            self._runner.perform(sleep(max(0.0, min(_OUTAGE_PAUSE_SECONDS, deadline - clock()))))
+        return self._wait_for_job(wait_ms, lambda: False)
 
     def consume(self) -> Jobs[Job[T]]:
         """Claim one job for each step of a loop, without end. The iterator waits for as long as an outage lasts.
 
-        Run each job in a ``with`` block, which acknowledges it, or retries it after an exception.
+        Run each job in a ``with`` block, which acknowledges it, or retries it after an exception. Closing the
+        iterator ends the loop.
         """
-        return Jobs(lambda: self.claim(wait_ms=None))
+        return Jobs(partial(self._wait_for_job, None))
 
     def cancel(self, id: str) -> bool:
         """Remove a job, and return whether it existed. If it is running, its acknowledgement raises ``LeaseLost``."""
@@ -111,7 +103,7 @@ class Queue[T]:
             raise TypeError(f"the id of a job is the str that put() returns, not {type(id).__name__}")
         key, keyspace = job_key(self._settings.prefix, id), self._settings.params.keyspace
         if id.endswith("@"):
-            # The job was the first part of its transaction, so its id does not include the tag.
+            # The job's transaction had no key with braces yet, so its id does not include the tag.
             for entry in self._client.scan(self._index.definition.prefix, keyspace=keyspace):
                 if id_in(entry.key) == id:
                     key = entry.key
@@ -123,7 +115,7 @@ class Queue[T]:
         jobs: Iterator[FailedJob[T]] = iter(())
         page: IndexPage | None = None
 
-        def next_job() -> FailedJob[T] | None:
+        def next_job(_is_closed: Callable[[], bool]) -> FailedJob[T] | None:
             nonlocal jobs, page
             while (job := next(jobs, None)) is None and (page is None or page.cursor is not None):
                 found = self._query(equal=["null"], limit=_FAILED_PAGE_JOBS, cursor=page and page.cursor)
@@ -143,18 +135,33 @@ class Queue[T]:
             max([0, *(first.time_ms - (row.record.due_ms or 0) for row in rows_of(first))]),
         )
 
-    def _claim(self, deadline: float) -> Job[T] | None:
+    def _wait_for_job(self, wait_ms: int | None, is_closed: Callable[[], bool]) -> Job[T] | None:
+        clock, has_warned = self._runner.caller.clock, False
+        deadline = inf if wait_ms is None else clock() + checked_ms("wait_ms", wait_ms) / 1000
+        while not is_closed():
+            try:
+                return self._claim(deadline, is_closed)
+            except ClientError as error:
+                is_permanent = isinstance(error, PERMANENT) and error.details.get("cause") != MEMBER_DOWN
+                if is_permanent or clock() >= deadline:
+                    raise
+                if not has_warned:
+                    _log.warning("the queue %r waits for the cluster: %s", self._settings.prefix, error)
+                has_warned = True
+            self._runner.perform(sleep(max(0.0, min(_OUTAGE_PAUSE_SECONDS, deadline - clock()))))
+        return None
+
+    def _claim(self, deadline: float, is_closed: Callable[[], bool]) -> Job[T] | None:
         head, perform = self._head, self._runner.perform
         earlier_polls = head.polls
-        while True:
+        while not is_closed():
             if (claim := perform(head.claim_next())) is not None:
                 job = Job(self._runner, claim, self._codec)
                 try:
                     _ = job.value
                     return job
                 except InvalidValue as error:
-                    # A newer worker may know the value's type.
-                    perform(claim.conclude(error))
+                    perform(claim.reject(error))
             elif head.needs_poll(earlier_polls):
                 try:
                     perform(head.poll(earlier_polls))
@@ -164,6 +171,7 @@ class Queue[T]:
                 return None
             else:
                 perform(head.wait(deadline))
+        return None
 
     def _query(self, **arguments: Any) -> IndexPage:
         index, keyspace = self._index.definition, self._settings.params.keyspace
@@ -199,7 +207,7 @@ class QueueInTransaction[T]:
         """Add a job when the transaction commits, and return its id. See :meth:`Queue.put`.
 
         By default, the job takes the hash tag of the transaction's other keys, whether they are used before or after
-        this call.
+        this call. A key without braces is its own tag.
         """
         return self._producer.put_within(self._attempt, value, delay_ms, tag)
 
@@ -207,14 +215,14 @@ class QueueInTransaction[T]:
 class Jobs[J](Iterator[J]):
     """An iterator over jobs. Unlike a generator, it can continue after an error."""
 
-    def __init__(self, next_job: Callable[[], J | None]) -> None:
+    def __init__(self, next_job: Callable[[Callable[[], bool]], J | None]) -> None:
         self._next_job, self._is_closed = next_job, False
 
     def __next__(self) -> J:
-        if self._is_closed or (job := self._next_job()) is None:
+        if self._is_closed or (job := self._next_job(lambda: self._is_closed)) is None:
             raise StopIteration
         return job
 
     def close(self) -> None:
-        """End the iteration before its next step."""
+        """End the iteration, even if it is waiting for a job. Any thread or signal handler may call this method."""
         self._is_closed = True
