@@ -38,7 +38,7 @@ BOTH_MODES = "both"
 """The ``mode`` of a swarm plan whose cluster starts with one AP keyspace and one CP keyspace."""
 WORKLOADS = (
     "deletes", "ttls", "sets", "registers", "counters", "watches", "touches", "bank", "typed", "direct_gets",
-    "retry_writes", "hot_key", "feed", "indexes", "point_in_time",
+    "retry_writes", "hot_key", "feed", "indexes", "point_in_time", "tenant_restore", "plain_restore",
 )  # fmt: skip
 """The workloads that a swarm plan may run in addition to puts and gets."""
 _SWARM_FIELDS = (

@@ -17,10 +17,16 @@ from kvbus.torture.overload_scenario import OVERLOAD_GRACE_SECONDS, OverloadScen
 from kvbus.torture.plan import LIVENESS, OVERLOAD, SWARM, SWARM_THEMES, Plan
 from kvbus.torture.swarm.feed import FEED_KEYSPACE
 from kvbus.torture.swarm.indexes import INDEXED_KEYSPACE
+from kvbus.torture.swarm.live_restores.tenants import TENANTS_KEYSPACE
 from kvbus.torture.swarm.point_in_time import ARCHIVED_KEYSPACE
 from kvbus.torture.swarm.scenario import SwarmScenario
 
-_OWN_KEYSPACES = {"feed": FEED_KEYSPACE, "indexes": INDEXED_KEYSPACE, "point_in_time": ARCHIVED_KEYSPACE}
+_OWN_KEYSPACES = {
+    "feed": FEED_KEYSPACE,
+    "indexes": INDEXED_KEYSPACE,
+    "point_in_time": ARCHIVED_KEYSPACE,
+    "tenant_restore": TENANTS_KEYSPACE,
+}
 """The workloads that have a keyspace of their own."""
 _GRACE_SECONDS = 4.0
 """The tombstone grace period. It is short so that tombstone garbage collection runs during the faults."""

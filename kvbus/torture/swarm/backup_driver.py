@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 from typing import Any, cast
 
-from kvbus.backup.manifest import KeyspaceBackup
+from kvbus.backup.manifest import KeyspaceBackup, StoredPage
 from kvbus.backup.steps import FAILURES, AdminRequest, Blocking, Discover, Get, Parallel, Procedure, Sleep, Step, Store
 from kvbus.core.backup.page import Page
 from kvbus.errors import ClientError, RequestTimeout, error_from_map
@@ -28,6 +28,7 @@ class SimulatedDriver:
 
     Attributes:
         on_request: A callback that receives each request at the moment when it is sent.
+        is_alive: False once the command has been killed. It then takes no further step.
     """
 
     def __init__(self, world: World, rng: Random) -> None:
@@ -35,6 +36,7 @@ class SimulatedDriver:
         self._clients: dict[str, PlainClient] = {}
         self._pages: list[bytes] = []
         self.on_request: Callable[[AdminRequest], object] = lambda request: None
+        self.is_alive = True
 
     @property
     def now(self) -> float:
@@ -49,6 +51,8 @@ class SimulatedDriver:
         self._resume(procedure, callback, partial(procedure.send, result))
 
     def _resume(self, procedure: Procedure[Any], callback: Callback, advance: Callable[[], Step]) -> None:
+        if not self.is_alive:
+            return
         try:
             step = advance()
         except StopIteration as end:
@@ -141,6 +145,19 @@ class SimulatedDriver:
         if node not in self._clients or self._clients[node].node != world.processes[node].index:
             self._clients[node] = world.open_plain_client(node)
         self._clients[node].ask(fields, on_reply, patience=seconds)
+
+
+class SavedPages:
+    """The pages of one keyspace of a backup that ``driver`` has taken, as the source of a restore."""
+
+    def __init__(self, driver: SimulatedDriver, keyspace: KeyspaceBackup) -> None:
+        self.pages = dict(zip(keyspace.objects, driver.pages(keyspace), strict=True))
+
+    def read_page(self, stored: StoredPage) -> Page:
+        return self.pages[stored]
+
+    def cancel(self) -> None:
+        """Do nothing, because no read waits."""
 
 
 def _call(procedure: Procedure[Any], step: Blocking) -> Step:

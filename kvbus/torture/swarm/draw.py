@@ -105,6 +105,10 @@ def draw_swarm_plan(seed: int, seconds: float = 20.0) -> Plan:
         plan = replace(plan, workloads=(*plan.workloads, "indexes"))
     if plan.mode != "ap" and Random(f"point in time {seed}").random() < 0.9:
         plan = replace(plan, workloads=(*plan.workloads, "point_in_time"))
+    if plan.mode != "ap" and Random(f"tenant restore {seed}").random() < 0.7:
+        plan = replace(plan, workloads=(*plan.workloads, "tenant_restore"))
+    if Random(f"plain restore {seed}").random() < 0.6:
+        plan = replace(plan, workloads=(*plan.workloads, "plain_restore"))
     has_registers = plan.mode != "ap" and "registers" in plan.workloads
     if Random(f"direct gets {seed}").random() < (0.7 if has_registers else 0.3):
         plan = replace(plan, workloads=(*plan.workloads, "direct_gets"))
@@ -119,6 +123,7 @@ def _draw_workloads(rng: Random) -> tuple[str, ...]:
     """
     separate = (
         "touches", "bank", "typed", "direct_gets", "retry_writes", "hot_key", "feed", "indexes", "point_in_time",
+        "tenant_restore", "plain_restore",
     )  # fmt: skip
     chosen = tuple(name for name in WORKLOADS if name not in separate and rng.random() < 0.5)
     return (*chosen, "touches") if "ttls" in chosen else chosen

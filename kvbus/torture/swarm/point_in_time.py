@@ -1,21 +1,21 @@
 """The workload that restores a keyspace to random times, while its nodes, its followers and their store fail."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, cast
+from typing import cast
 
 from kvbus.backup.change_table import ChangeTable
 from kvbus.backup.fold import END
 from kvbus.backup.follower import Follower
-from kvbus.backup.manifest import Manifest, StoredPage
+from kvbus.backup.manifest import Manifest
 from kvbus.backup.periods import find_periods
 from kvbus.backup.procedure import Backup, BackupOptions
 from kvbus.backup.recovery import AmbiguousTime, Recovery, UnreachableTime
 from kvbus.backup.selected_pages import SelectedPages, parts_of
-from kvbus.backup.steps import Procedure, Step
+from kvbus.backup.steps import Procedure
 from kvbus.backup.survey import Survey, survey_members
 from kvbus.backup.targets import Target, select_targets
 from kvbus.core.backup.page import Page
@@ -27,7 +27,7 @@ from kvbus.sim.world import World
 from kvbus.testing.verdict import Verdict
 from kvbus.torture.checks.invariants import verdict_of
 from kvbus.torture.checks.point_in_time import Restored, TagWrite, restore_violation
-from kvbus.torture.swarm.backup_driver import Callback, SimulatedDriver
+from kvbus.torture.swarm.backup_driver import SavedPages, SimulatedDriver
 from kvbus.torture.swarm.session import Session, outcome_of
 
 ARCHIVED_KEYSPACE = Keyspace(name="archived", mode="cp", placement="tags", history_ms=8000)
@@ -77,29 +77,6 @@ class _Store:
         """Do nothing, because this store never retries."""
 
 
-class _Process(SimulatedDriver):
-    """A command that can be killed between any two steps."""
-
-    is_alive = True
-
-    def _resume(self, procedure: Procedure[Any], callback: Callback, advance: Callable[[], Step]) -> None:
-        if self.is_alive:
-            super()._resume(procedure, callback, advance)
-
-
-class _SavedPages:
-    """The pages of one backup."""
-
-    def __init__(self, objects: Sequence[StoredPage], pages: Sequence[Page]) -> None:
-        self._pages = dict(zip(objects, pages, strict=True))
-
-    def read_page(self, stored: StoredPage) -> Page:
-        return self._pages[stored]
-
-    def cancel(self) -> None:
-        """Do nothing, because no read waits."""
-
-
 class PointInTime:
     """The writers, the followers and the restores of ``ARCHIVED_KEYSPACE``."""
 
@@ -108,7 +85,7 @@ class PointInTime:
         self._session = Session(world, clients, rng, _NAME, ARCHIVED_KEYSPACE.mode)
         self._store, self._operator = _Store(rng, {}), SimulatedDriver(world, rng)
         self._manifests: list[Manifest] = []
-        self._pages: dict[int, _SavedPages] = {}
+        self._pages: dict[int, SavedPages] = {}
         self._writes: dict[bytes, list[TagWrite]] = {}
         self._numbers = count()
         self._restored: list[Restored] = []
@@ -189,16 +166,15 @@ class PointInTime:
 
         self._session.send(self._session.choose_member(), fields, on_reply)
 
-    def _follow(self) -> _Process:
-        process = _Process(self._world, self._rng)
+    def _follow(self) -> SimulatedDriver:
+        process = SimulatedDriver(self._world, self._rng)
 
         def back_up() -> Procedure[None]:
             sequence = 1 + max((each.position for each in self._manifests), default=0)
             options = BackupOptions(run_id=self._rng.randbytes(8), sequence=sequence, keyspaces=[_NAME])
             backup = Backup(options, lambda done, total: None)
             manifest = backup.manifest((yield from backup.run()), "sim", local_ms=0)
-            entry = manifest.keyspaces[_NAME]
-            self._pages[id(manifest)] = _SavedPages(entry.objects, process.pages(entry))
+            self._pages[id(manifest)] = SavedPages(process, manifest.keyspaces[_NAME])
             self._manifests.append(manifest)
 
         follower = Follower(self._store, lambda: [*self._manifests], [_NAME], lambda warning: None)

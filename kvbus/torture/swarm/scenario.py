@@ -31,6 +31,8 @@ from kvbus.torture.swarm.direct_gets import read_registers
 from kvbus.torture.swarm.feed import Feed
 from kvbus.torture.swarm.indexes import IndexedTickets
 from kvbus.torture.swarm.items import WATCHED_PREFIX, Items
+from kvbus.torture.swarm.live_restores.copies import PlainRestores
+from kvbus.torture.swarm.live_restores.tenants import TenantRestore
 from kvbus.torture.swarm.operator import Operator
 from kvbus.torture.swarm.point_in_time import PointInTime
 from kvbus.torture.swarm.preset_clients import PresetClients, RegisterClients, SetClients
@@ -156,6 +158,8 @@ class SwarmScenario:
         self._feed: Feed | None = None
         self._indexed: IndexedTickets | None = None
         self._point_in_time: PointInTime | None = None
+        self._tenant_restore: TenantRestore | None = None
+        self._plain_restores: PlainRestores | None = None
         self._switching: Switching | None = None
         self._typed: list[Typed] = []
         self._end = 0.0
@@ -205,6 +209,11 @@ class SwarmScenario:
         if "point_in_time" in plan.workloads:
             self._point_in_time = PointInTime(world, self._clients, Random(f"point in time clients {plan.seed}"))
             self._point_in_time.start(self._end)
+        if "tenant_restore" in plan.workloads:
+            self._tenant_restore = TenantRestore(world, Random(f"tenant restore clients {plan.seed}"), self._end)
+        if "plain_restore" in plan.workloads:
+            rng = Random(f"plain restore clients {plan.seed}")
+            self._plain_restores = PlainRestores(world, rng, rng.choice([*plan.keyspaces().values()]), self._end)
         if "watches" in plan.workloads:
             self._watcher = Watcher(world, plan.keyspaces()[DEFAULT_KEYSPACE], WATCHED_PREFIX.encode())
         if self._has_backups:
@@ -237,6 +246,10 @@ class SwarmScenario:
         operator.replace_corrupt_directories()
         if not self._recover("after corrupt directories were emptied") or self._has_destroyed_cp_writes:
             return
+        for restore in self._live_restores():
+            restore.finish()
+            if not self._recover("after a restore was finished"):
+                return
         if self._switching is not None:
             self._switching.run_refused()
             if not self._recover("after the postponed switches"):
@@ -259,6 +272,8 @@ class SwarmScenario:
             self._world.timeline.poll(_RECOVERY_SECONDS, lambda: not self._backups.running)
             self._backups.take()
             self._world.timeline.poll(_RECOVERY_SECONDS, lambda: not self._backups.running)
+        for restore in self._live_restores():
+            restore.read_all()
         for workload in self._workloads:
             workload.read_all()
         for typed in self._typed:
@@ -326,7 +341,15 @@ class SwarmScenario:
             verdicts.append(self._indexed.verdict())
         if self._point_in_time is not None:
             verdicts.append(self._point_in_time.verdict(clocks_are_right=clocks_are_right))
+        if self._tenant_restore is not None:
+            verdicts.append(self._tenant_restore.verdict(clocks_are_right=clocks_are_right))
+        if self._plain_restores is not None:
+            safe_after = operator.losses.safe_after(is_weak=False, removes=False, is_final=True)
+            verdicts.append(self._plain_restores.verdict(ap_writes_after=safe_after))
         return _one_per_checker(verdicts)
+
+    def _live_restores(self) -> list[TenantRestore | PlainRestores]:
+        return [each for each in (self._tenant_restore, self._plain_restores) if each is not None]
 
     def _swarm_operations(self) -> tuple[Operation, ...]:
         operations = (each for load in self._workloads for each in load.operations())

@@ -1,0 +1,1 @@
+"""The workloads that run the code of ``kvbus restore`` beside applications."""
