@@ -30,8 +30,10 @@ def require_upgraded_members(survey: Survey) -> None:
         )
 
 
-def open_fences(wanted: Sequence[RestoreFence]) -> Procedure[int]:
+def open_fences(wanted: Sequence[RestoreFence], *, resumes: bool) -> Procedure[int]:
     """Open fences that differ only in their keyspaces, and return their id once the members know them.
+
+    With ``resumes``, the keys must still have the fence of an earlier run.
 
     Raises:
         ClientError: The change has failed, or has not reached a member that responds.
@@ -44,6 +46,7 @@ def open_fences(wanted: Sequence[RestoreFence]) -> Procedure[int]:
         "tag": first.selection.tag,
         "partitions": sorted(first.partitions),
         "command": first.command,
+        "resumes": resumes,
     }
     survey = yield from change_topology("fence", fields, has_epoch=True)
     for each in survey.fences:

@@ -17,10 +17,14 @@ _MAX_COMMAND_CHARACTERS = 4096
 
 
 class FenceRequest(NamedTuple):
-    """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen."""
+    """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen.
+
+    With ``resumes``, the restore relies on the fence of its earlier run to have kept other clients away.
+    """
 
     fences: Sequence[RestoreFence]
     epoch: int
+    resumes: bool
 
     @classmethod
     def parse(cls, fields: Mapping[str, object]) -> FenceRequest:
@@ -40,7 +44,7 @@ class FenceRequest(NamedTuple):
             raise TooLarge(f"the prefix and the tag of a restore may have {_MAX_SELECTION_BYTES} bytes each")
         selection, command = KeySelection(prefix, tag), command if len(command) <= _MAX_COMMAND_CHARACTERS else ""
         fences = [RestoreFence(0, name, selection, partitions, name in unreadable, command) for name in names]
-        return cls([*dict.fromkeys(fences)], epoch)
+        return cls([*dict.fromkeys(fences)], epoch, fields.get("resumes") is True)
 
     def open(self, document: Document) -> Document:
         """Add the fences, unless that has happened after ``epoch``. They replace the fences that they cover.
@@ -48,10 +52,19 @@ class FenceRequest(NamedTuple):
         A keyspace need not exist yet, so that a restore can create it behind its fence.
 
         Raises:
-            ClientError: A keyspace is being switched or has too many fences.
+            ClientError: A keyspace is being switched or has too many fences, or the resumed fence is gone.
         """
         if set(self.fences) <= {each._replace(id=0) for each in document.fences if each.id > self.epoch}:
             return document
+        if self.resumes and not any(
+            old.keyspace == new.keyspace and old.selection.covers(new.selection)
+            for old in document.fences
+            for new in self.fences
+        ):
+            raise BadRequest(
+                "the earlier run of this restore has finished or was abandoned meanwhile, so nothing was restored; "
+                "check the output of that run"
+            )
         after = document.next()
         kept = [each for each in document.fences if not any(new.covers(each) for new in self.fences)]
         for new in self.fences:

@@ -136,9 +136,9 @@ def test_restore_of_one_tenant_into_an_empty_keyspace_lets_the_others_read():
 
 @pytest.mark.parametrize("mode", ["ap", "cp"])
 def test_write_between_the_check_and_the_fence_stops_a_restore_that_needs_an_empty_keyspace(mode, monkeypatch):
-    def write_first(wanted):
+    def write_first(wanted, **options):
         client.put(ACME[0], "new")
-        return open_fences(wanted)
+        return open_fences(wanted, **options)
 
     world, open_fences = shop(mode), restore.open_fences
     world.client().admin("keyspace", {"name": "copy", "mode": mode, "placement": "tags"})
@@ -164,13 +164,13 @@ def test_restore_waits_for_a_transaction_that_was_proposed_before_the_fence(monk
     def commit_after(instant):
         return lambda *arguments: commit(*arguments) if world.timeline.now > instant else 0
 
-    def propose_first(wanted):
+    def propose_first(wanted, **options):
         # Reads and changes of the topology go on while no entry commits.
         monkeypatch.setattr(LeaderState, "quorum_commit_index", commit_after(world.timeline.now + 2))
         request = {"op": "txn", "put": [[key, b"2"] for key in ACME], "deadline_ms": 20_000}
         plain.ask(request, replies.append, patience=30)
         world.timeline.run(0.1)
-        return open_fences(wanted)
+        return open_fences(wanted, **options)
 
     world, open_fences, replies = shop(nodes=3), restore.open_fences, []
     saved, plain, commit = SavedKeyspace(world), world.open_plain_client("n1"), LeaderState.quorum_commit_index
@@ -236,6 +236,23 @@ def test_restore_that_was_killed_after_lifting_its_fence_writes_nothing_again():
     client.put(ACME[0], "new")
     assert saved.restore("copy", overwrite=False)["copy"].restored == 0
     assert (client.get(ACME[0]).value, client.exists(MARKER_KEY)) == (b"new", False)
+
+
+@pytest.mark.parametrize("mode", ["ap", "cp"])
+def test_repeated_restore_writes_nothing_if_the_earlier_fence_is_lifted_while_it_starts(mode, monkeypatch):
+    def lift_first(wanted, **options):
+        # The earlier run was still alive and has finished, or another operator has abandoned it.
+        yield from lift_fences(earlier)
+        client.put(ACME[0], "new")
+        return (yield from open_fences(wanted, **options))
+
+    world, open_fences = shop(mode), restore.open_fences
+    saved, client = SavedKeyspace(world), world.client(keyspace="copy")
+    earlier = leave_unfinished(saved, "copy", overwrite=False)
+    monkeypatch.setattr(restore, "open_fences", lift_first)
+    with pytest.raises(BadRequest, match="has finished or was abandoned meanwhile"):
+        saved.restore("copy", overwrite=False)
+    assert (client.get(ACME[0]).values, world.topology.state.fences) == ([b"new"], ())
 
 
 def test_each_tenant_keeps_its_own_fence_through_restarts_and_other_restores():
