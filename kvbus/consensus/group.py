@@ -543,6 +543,9 @@ class Group:
         output: Output,
     ) -> None:
         if (follower := leader_state.record_response(peer, message.learner_generation, now)) is None:
+            if isinstance(message, HeartbeatResponse) and leader_state.progress[peer].has_forgotten_demotion(message):
+                # Only a new term can tell the follower's further responses from those before its demotion.
+                self._become_follower(now, None, output)
             return
         if isinstance(message, AppendResponse):
             leader_state.handle_append_response(follower, message)

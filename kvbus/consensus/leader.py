@@ -12,7 +12,15 @@ from math import inf
 from typing import NamedTuple
 
 from kvbus.consensus.log import GroupLog
-from kvbus.consensus.messages import IMMEDIATELY, AppendEntries, AppendResponse, Heartbeat, Message, Output
+from kvbus.consensus.messages import (
+    IMMEDIATELY,
+    AppendEntries,
+    AppendResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    Output,
+)
 from kvbus.consensus.quorum import quorum_value
 from kvbus.core.tick import next_period
 from kvbus.core.types import NodeIndex
@@ -100,6 +108,13 @@ class Progress:
     def is_promoted(self, commit_index: int) -> bool:
         """Return whether the learner becomes a voter when it learns of ``commit_index``."""
         return 0 < self.promotion_index <= commit_index
+
+    def has_forgotten_demotion(self, response: HeartbeatResponse) -> bool:
+        """Return whether a learner that is not promoted yet has answered a later heartbeat as a voter.
+
+        A full disk cannot record a demotion, so a restart undoes it.
+        """
+        return not response.learner_generation and 0 < self.promotion_round <= response.round
 
 
 class LeaderState:

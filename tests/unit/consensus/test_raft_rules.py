@@ -377,6 +377,29 @@ def test_follower_with_a_full_disk_still_learns_the_leader() -> None:
     assert (replica.group.leader, replica.group.log.term) == (2, 0)
 
 
+def test_leader_steps_down_for_a_learner_whose_full_disk_has_kept_it_a_voter() -> None:
+    def heartbeat_to(follower: Replica) -> Any:
+        heartbeat = next(message for _, message in leader.wait(0.1) if isinstance(message, Heartbeat))
+        leader.hear(1, HeartbeatResponse(term, heartbeat.round))
+        return only(follower.hear(0, heartbeat) + follower.commit())
+
+    (leader, term), follower = leader_with_commit(), Replica(me=2)
+    delayed = heartbeat_to(follower)
+    fill(follower)
+    follower.group.log.save_hard_state(term, 1)
+    fail_to_commit(follower)
+    with pytest.raises(ReadOnly):
+        follower.group.log.begin_snapshot(1, term)
+    leader.hear(2, delayed._replace(learner_generation=follower.group.log.learner_generation))
+    restarted = Replica(me=2, disk=follower.disk.kill())
+    restarted.disk.capacity_bytes = None
+    for response in (delayed, heartbeat_to(restarted)):
+        leader.hear(2, response)
+        assert leader.group.leader_state is not None
+    leader.hear(2, heartbeat_to(restarted))
+    assert leader.group.leader_state is None
+
+
 def test_entries_restored_by_a_full_disk_rollback_are_not_committed() -> None:
     replica = Replica()
     replica.hear(1, AppendEntries(1, 0, 0, (1, 1, 1), (b"a", b"b", b"c"), 0))
