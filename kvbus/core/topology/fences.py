@@ -8,9 +8,10 @@ The restore's own requests carry the id of its fence. A write with an id that is
 delayed copy cannot overwrite a write that follows the restore.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from kvbus.core.authorization import Grant
 from kvbus.core.backup.marker import MARKER_KEY, Marker
 from kvbus.core.backup.refusal import RESTORING
 from kvbus.core.backup.selection import KeySelection
@@ -93,6 +94,15 @@ class RestoreFence(NamedTuple):
         selection = KeySelection(bytes.fromhex(fields["prefix"]), bytes.fromhex(fields["tag"]))
         partitions = frozenset[int](fields["partitions"])
         return cls(fields["id"], fields["keyspace"], selection, partitions, fields["refuses_reads"], fields["command"])
+
+
+def visible_fences(fences: Sequence[RestoreFence], grant: Grant | None) -> Iterator[RestoreFence]:
+    """Yield the fences of a client's keyspaces. Only an administrator gets the commands, which locate the backups."""
+    for each in fences:
+        if grant is None or grant.role == "admin":
+            yield each
+        elif grant.keyspaces is None or each.keyspace in grant.keyspaces:
+            yield each._replace(command="")
 
 
 def restore_write_error(restore_id: int, fences: Sequence[RestoreFence], epoch: Epoch) -> ClientError | None:

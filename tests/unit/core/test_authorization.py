@@ -3,7 +3,9 @@
 import pytest
 
 from kvbus.core.authorization import ROLES, Grant, RevokedGrant
+from kvbus.core.backup.selection import KeySelection
 from kvbus.core.operations import OPERATIONS
+from kvbus.core.topology.fences import RestoreFence, visible_fences
 from kvbus.errors import Unauthorized
 
 
@@ -77,3 +79,9 @@ def test_only_an_administrator_passes_the_fence_of_a_restore():
     Grant("operator", "admin").check("put", {"restore": 7})
     with pytest.raises(Unauthorized, match="the field restore needs admin"):
         Grant("shop", "write").check("put", {"restore": 7})
+
+
+def test_application_learns_neither_the_place_of_the_backups_nor_the_tenants_of_other_keyspaces():
+    fences = [RestoreFence(7, name, KeySelection(tag=b"acme"), command="kvbus restore /b") for name in ("cart", "hr")]
+    assert [*visible_fences(fences, Grant("operator", "admin"))] == [*visible_fences(fences, None)] == fences
+    assert [*visible_fences(fences, Grant("shop", "write", ["cart"]))] == [fences[0]._replace(command="")]
