@@ -1,11 +1,12 @@
 """Opens and lifts the fence of a restore. :mod:`kvbus.core.topology.fences` explains why a restore needs one."""
 
 import asyncio
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import count
 
+from kvbus.backup.driver import Driver
 from kvbus.backup.page_writer import with_retries
 from kvbus.backup.steps import Procedure
 from kvbus.backup.survey import Survey, survey_ready_members
@@ -22,18 +23,18 @@ _UNUSED_REVISION = 1
 
 
 def require_upgraded_members(survey: Survey) -> None:
-    """Raise ``Unsupported`` if a member would ignore a fence."""
+    """Raise ``Unsupported`` if a member has neither fences nor the AP put that loses against concurrent writes."""
     if outdated := [name for name, reply in survey.replies.items() if "fences" not in reply]:
         raise Unsupported(
-            f"{', '.join(outdated)} cannot keep other clients away from the keys of a restore, so nothing was "
-            "restored; upgrade kvbus there, or pass --if-absent"
+            f"{', '.join(outdated)} cannot protect other clients' writes from this restore, so nothing was restored; "
+            "upgrade kvbus there"
         )
 
 
-def open_fences(wanted: Sequence[RestoreFence], *, resumes: bool) -> Procedure[int]:
+def open_fences(wanted: Sequence[RestoreFence], *, resumes: Sequence[int]) -> Procedure[int]:
     """Open fences that differ only in their keyspaces, and return their id once the members know them.
 
-    With ``resumes``, the keys must still have the fence of an earlier run.
+    The fences with the ids in ``resumes`` must still be open.
 
     Raises:
         ClientError: The change has failed, or has not reached a member that responds.
@@ -45,6 +46,7 @@ def open_fences(wanted: Sequence[RestoreFence], *, resumes: bool) -> Procedure[i
         "prefix": first.selection.prefix,
         "tag": first.selection.tag,
         "partitions": sorted(first.partitions),
+        "markers": [each.marker for each in wanted],
         "command": first.command,
         "resumes": resumes,
     }
@@ -76,6 +78,23 @@ async def await_earlier_writes(client: AsyncClient, fence: RestoreFence, survey:
     keyspace = survey.keyspaces[fence.keyspace]
     keys = _one_key_per_partition(fence, keyspace["placement"], survey.partitions) if keyspace["mode"] == "cp" else ()
     await with_retries([partial(client.cas, key, None, rev=_UNUSED_REVISION, keyspace=fence.keyspace) for key in keys])
+
+
+@asynccontextmanager
+async def before_first_write(
+    driver: Driver, fence: RestoreFence, warn: Callable[[str], object], *, takes_over: bool
+) -> AsyncGenerator[None]:
+    """Lift the fence if the block fails, unless it ``takes_over`` keys that an earlier run has left half restored."""
+    with advice_on_failure(fence, warn):
+        try:
+            yield
+            return
+        except ClientError as error:
+            if takes_over:
+                raise
+            failure = error
+        await driver.run(lift_fences(fence.id))
+    raise failure
 
 
 @contextmanager

@@ -1,6 +1,10 @@
-"""Reads the markers of unfinished restores, and deletes those that have outlived their restores."""
+"""The markers of unfinished restores.
 
-from collections.abc import Collection, Mapping, Sequence
+A keyspace has one marker key, but several of its tenants can be restored at once. A restore with a fence therefore
+keeps its marker in that fence. The key then shows only that such a restore has begun to write.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from kvbus.backup.driver import Driver
@@ -8,30 +12,34 @@ from kvbus.backup.page_writer import with_retries
 from kvbus.backup.survey import survey_ready_members
 from kvbus.client import AsyncClient
 from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.topology.fences import RestoreFence
+
+type Markers = Mapping[str, Sequence[Marker]]
 
 
 async def read_markers(client: AsyncClient, keyspaces: Sequence[str]) -> dict[str, list[Marker]]:
-    """Return the markers of the unfinished restores into each keyspace."""
+    """Return the values of the marker key in each keyspace."""
     replies = await with_retries([partial(client.get, MARKER_KEY, keyspace=name) for name in keyspaces])
     values = [[] if reply is None else reply.values for reply in replies]
     return {name: [*filter(None, map(Marker.decode, each))] for name, each in zip(keyspaces, values, strict=True)}
+
+
+def unfinished_runs(keyspace: str, stored: Markers, fences: Sequence[RestoreFence]) -> Iterator[tuple[int, Marker]]:
+    """Yield the marker of each unfinished restore into ``keyspace``, after the id of its fence or 0."""
+    yield from ((0, each) for each in stored.get(keyspace, ()) if not each.has_fence)
+    for fence in fences:
+        if fence.keyspace == keyspace and (marker := Marker.decode(fence.marker.encode())) is not None:
+            yield fence.id, marker
 
 
 async def delete_markers(client: AsyncClient, keyspaces: Collection[str]) -> None:
     await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in keyspaces])
 
 
-async def delete_finished(
-    driver: Driver, client: AsyncClient, markers: Mapping[str, Sequence[Marker]]
-) -> dict[str, Marker]:
-    """Delete the markers of the restores that were killed after they had lifted their fences, and return them."""
-    fenced = {name: each for name, found in markers.items() for each in found if each.has_fence}
+async def delete_finished(driver: Driver, client: AsyncClient, stored: Markers) -> list[str]:
+    """Delete the marker keys that have outlived all fences of their keyspaces, and return those keyspaces."""
+    names = [name for name, found in stored.items() if found and all(each.has_fence for each in found)]
     # The fences are read after the markers, because another restore may be starting.
-    fences = (await driver.run(survey_ready_members())).fences if fenced else []
-    finished = {
-        name: marker
-        for name, marker in fenced.items()
-        if not any(each.keyspace == name and each.guards(marker) for each in fences)
-    }
-    await delete_markers(client, finished)
+    fenced = [each.keyspace for each in (await driver.run(survey_ready_members())).fences] if names else []
+    await delete_markers(client, finished := [name for name in names if name not in fenced])
     return finished

@@ -14,17 +14,18 @@ _MAX_FENCES = 64
 """The fences of one keyspace. A node compares each write with all of them."""
 _MAX_SELECTION_BYTES = 1024
 _MAX_COMMAND_CHARACTERS = 4096
+_MAX_MARKER_CHARACTERS = 8192
 
 
 class FenceRequest(NamedTuple):
     """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen.
 
-    With ``resumes``, the restore relies on the fence of its earlier run to have kept other clients away.
+    ``resumes`` has the ids of the fences of its earlier runs, on which it relies to have kept other clients away.
     """
 
     fences: Sequence[RestoreFence]
     epoch: int
-    resumes: bool
+    resumes: Sequence[int]
 
     @classmethod
     def parse(cls, fields: Mapping[str, object]) -> FenceRequest:
@@ -43,8 +44,16 @@ class FenceRequest(NamedTuple):
         if max(len(prefix), len(tag)) > _MAX_SELECTION_BYTES:
             raise TooLarge(f"the prefix and the tag of a restore may have {_MAX_SELECTION_BYTES} bytes each")
         selection, command = KeySelection(prefix, tag), command if len(command) <= _MAX_COMMAND_CHARACTERS else ""
-        fences = [RestoreFence(0, name, selection, partitions, name in unreadable, command) for name in names]
-        return cls([*dict.fromkeys(fences)], epoch, fields.get("resumes") is True)
+        markers = _list_of(str, fields, "markers") or [""] * len(names)
+        if len(markers) != len(names) or any(len(each) > _MAX_MARKER_CHARACTERS for each in markers):
+            raise BadRequest(
+                f"markers must have a text of at most {_MAX_MARKER_CHARACTERS} characters for each keyspace"
+            )
+        fences = [
+            RestoreFence(0, name, selection, partitions, name in unreadable, command, marker)
+            for name, marker in zip(names, markers, strict=True)
+        ]
+        return cls([*dict.fromkeys(fences)], epoch, _list_of(int, fields, "resumes"))
 
     def open(self, document: Document) -> Document:
         """Add the fences, unless that has happened after ``epoch``. They replace the fences that they cover.
@@ -56,11 +65,7 @@ class FenceRequest(NamedTuple):
         """
         if set(self.fences) <= {each._replace(id=0) for each in document.fences if each.id > self.epoch}:
             return document
-        if self.resumes and not any(
-            old.keyspace == new.keyspace and old.selection.covers(new.selection)
-            for old in document.fences
-            for new in self.fences
-        ):
+        if not {*self.resumes} <= {each.id for each in document.fences}:
             raise BadRequest(
                 "the earlier run of this restore has finished or was abandoned meanwhile, so nothing was restored; "
                 "check the output of that run"
@@ -90,5 +95,5 @@ def lift_fences(restore_id: int, document: Document) -> Document:
 def _list_of[T](kind: type[T], fields: Mapping[str, object], name: str) -> Sequence[T]:
     items = fields.get(name, ())
     if not isinstance(items, list | tuple) or any(type(each) is not kind for each in cast("Sequence[object]", items)):
-        raise BadRequest(f"{name} must be a list of {'names' if kind is str else 'integers'}")
+        raise BadRequest(f"{name} must be a list of {'texts' if kind is str else 'integers'}")
     return cast("Sequence[T]", items)

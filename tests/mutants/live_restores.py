@@ -20,7 +20,7 @@ def write_outlives_fence() -> None:
 
 
 def emptiness_is_checked_once() -> None:
-    edit_method(Restore, "_open_fence", "if needs_empty:", "if False:")
+    edit_method(Restore, "_run", "dict.fromkeys(needs_empty, ())", "{}")
 
 
 def fence_holds_all_tenants() -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvbus.core.authorization import Grant
-from kvbus.core.backup.marker import MARKER_KEY, Marker
+from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.refusal import RESTORING
 from kvbus.core.backup.selection import KeySelection
 from kvbus.core.types import Epoch
@@ -30,6 +30,7 @@ class RestoreFence(NamedTuple):
         partitions: If it is not empty, only the selected keys in these partitions are fenced.
         refuses_reads: Whether the keyspace was empty, so that a read would wrongly report keys as absent.
         command: The command that finishes the restore.
+        marker: The encoded marker by which that command recognises its earlier run.
     """
 
     id: int
@@ -38,6 +39,7 @@ class RestoreFence(NamedTuple):
     partitions: frozenset[int] = frozenset()
     refuses_reads: bool = False
     command: str = ""
+    marker: str = ""
 
     def holds(self, key: bytes, partition: int) -> bool:
         """Return whether ``key`` is fenced. The marker is not, because it may belong to another restore."""
@@ -49,10 +51,6 @@ class RestoreFence(NamedTuple):
         """Return whether every key of ``other`` is known to be fenced."""
         has_partitions = not self.partitions or frozenset[int]() < other.partitions <= self.partitions
         return self.keyspace == other.keyspace and self.selection.covers(other.selection) and has_partitions
-
-    def guards(self, marker: Marker) -> bool:
-        """Return whether the fence covers the keys of the restore that has written ``marker``."""
-        return self.selection.covers(marker.selection)
 
     def refusal(self) -> NoQuorum:
         """Return the error for another client's request. Its details let a queue's worker skip the fenced jobs."""
@@ -87,13 +85,15 @@ class RestoreFence(NamedTuple):
             "partitions": sorted(self.partitions),
             "refuses_reads": self.refuses_reads,
             "command": self.command,
+            "marker": self.marker,
         }
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> RestoreFence:
         selection = KeySelection(bytes.fromhex(fields["prefix"]), bytes.fromhex(fields["tag"]))
         partitions = frozenset[int](fields["partitions"])
-        return cls(fields["id"], fields["keyspace"], selection, partitions, fields["refuses_reads"], fields["command"])
+        details = fields["refuses_reads"], fields["command"], fields["marker"]
+        return cls(fields["id"], fields["keyspace"], selection, partitions, *details)
 
 
 def visible_fences(fences: Sequence[RestoreFence], grant: Grant | None) -> Iterator[RestoreFence]:
@@ -102,7 +102,7 @@ def visible_fences(fences: Sequence[RestoreFence], grant: Grant | None) -> Itera
         if grant is None or grant.role == "admin":
             yield each
         elif grant.keyspaces is None or each.keyspace in grant.keyspaces:
-            yield each._replace(command="")
+            yield each._replace(command="", marker="")
 
 
 def restore_write_error(restore_id: int, fences: Sequence[RestoreFence], epoch: Epoch) -> ClientError | None:

@@ -181,12 +181,12 @@ def expiry(site, monkeypatch):
     site.back_up()
     client.put("{a}new", "1", ttl_ms=10_000)
     client.touch("{a}new", 600_000), client.touch("{a}extended", 600_000), client.touch("{a}persisted", None)
-    moment = site.moment()
+    touched_at, moment = site.world.timeline.now, site.moment()
     site.world.timeline.run(15)
     site.restore("--until", moment, *INTO_COPY)
     entries = site.world.client(keyspace="copy").scan(with_values=True, with_ttl=True)
     ttls_ms = {each.key.decode(): each.ttl_ms for each in entries if each.key.decode() not in FIRST}
-    remaining_ms = pytest.approx(585_000, abs=2000)
+    remaining_ms = pytest.approx(600_000 - 1000 * (site.world.timeline.now - touched_at), abs=500)
     assert ttls_ms == {"{a}new": remaining_ms, "{a}extended": remaining_ms, "{a}persisted": None}
 
 

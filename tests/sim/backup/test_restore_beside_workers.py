@@ -88,6 +88,34 @@ def test_job_that_may_have_been_finished_is_restored_as_set_aside(tmp_path, monk
     assert (failed.value, "may have been finished" in failed.error) == (100, True)
 
 
+def test_restore_of_a_drained_queue_sets_its_jobs_aside(tmp_path, monkeypatch):
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    site.client.queue("job/", int).put(100, tag="acme")
+    name = site.back_up()
+    pay_all(site.client)
+    site.restore("--at", name, "--ks", "app", "--prefix", "job/", "--if-absent")
+    pay_all(site.client)
+    assert site.client.get("paid/{acme}").value == b"100"
+
+
+def test_repeated_restore_spares_a_keyspace_that_was_finished_separately(tmp_path, monkeypatch):
+    async def fail(writer, page):
+        raise Unauthorized("the credentials were revoked")
+
+    site = Site(new_cluster(), tmp_path, monkeypatch)
+    site.client.put("key", "old"), site.client.put("key", "old", keyspace="default")
+    site.back_up()
+    site.replace_cluster()
+    with monkeypatch.context() as patch:
+        patch.setattr(PageWriter, "write", fail)
+        site.restore(code=1)
+    site.restore("--ks", "default", "--overwrite")
+    site.client.put("key", "new", keyspace="default")
+    assert "select only them with --ks app" in site.restore(code=1).output
+    site.restore("--ks", "app")
+    assert [site.client.get("key", keyspace=name).value for name in ("app", "default")] == [b"old", b"new"]
+
+
 def test_exact_restore_brings_back_a_finished_job_and_undoes_its_work(tmp_path, monkeypatch):
     site = Site(new_cluster(), tmp_path, monkeypatch)
     client = site.client

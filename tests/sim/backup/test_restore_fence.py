@@ -1,21 +1,24 @@
 """A restore fences the keys that it replaces, so it cannot undo an acknowledged write."""
 
+import asyncio
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 
 from kvbus import BadRequest, LockTimeout, NoQuorum, RequestTimeout, Unauthorized, Unsupported
 from kvbus.backup import restore
+from kvbus.backup.abandon import abandon
 from kvbus.backup.fence import lift_fences
 from kvbus.client.api.lease import Lease, lock_settings
 from kvbus.consensus.leader import LeaderState
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.selection import KeySelection
 from kvbus.core.topology.features import REQUIRED
-from tests.sim.support.backups import perform
+from tests.sim.support.backups import back_up, perform
 from tests.sim.support.node_requests import ask, refusal
 from tests.sim.support.old_members import run_old_version
-from tests.sim.support.saved_keyspace import SavedKeyspace, client_of
+from tests.sim.support.saved_keyspace import SavedKeyspace, ScanningClient, client_of
 from tests.sim.support.switches import cluster
 
 ACME = [b"ticket/{acme}/%d" % number for number in range(4)]
@@ -234,7 +237,8 @@ def test_restore_that_was_killed_after_lifting_its_fence_writes_nothing_again():
     with pytest.raises(Unauthorized):
         saved.restore("copy", overwrite=False)
     client.put(ACME[0], "new")
-    assert saved.restore("copy", overwrite=False)["copy"].restored == 0
+    with pytest.raises(BadRequest, match="already has keys"):
+        saved.restore("copy", overwrite=False)
     assert (client.get(ACME[0]).value, client.exists(MARKER_KEY)) == (b"new", False)
 
 
@@ -253,6 +257,60 @@ def test_repeated_restore_writes_nothing_if_the_earlier_fence_is_lifted_while_it
     with pytest.raises(BadRequest, match="has finished or was abandoned meanwhile"):
         saved.restore("copy", overwrite=False)
     assert (client.get(ACME[0]).values, world.topology.state.fences) == ([b"new"], ())
+
+
+def test_interrupted_restores_of_two_tenants_keep_backups_degraded_until_both_are_finished():
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    client.delete_many(VALUES)
+    for tag in (b"acme", b"globex"):
+        saved.client.after["put_many"] = interrupt
+        with pytest.raises(Unauthorized):
+            saved.restore(overwrite=False, tag=tag)
+    for tag in (b"globex", b"acme"):
+        assert back_up(world)[0]["default"].is_restoring
+        assert saved.restore(overwrite=False, tag=tag)["default"].restored == 4
+    assert not back_up(world)[0]["default"].is_restoring
+
+
+def test_backup_is_degraded_by_a_fence_whose_marker_was_deleted():
+    world = shop()
+    leave_unfinished(SavedKeyspace(world))
+    world.client().delete(MARKER_KEY)
+    assert back_up(world)[0]["default"].is_restoring
+
+
+def test_restore_that_takes_over_a_fence_leaves_no_marker():
+    world = shop()
+    saved = SavedKeyspace(world)
+    leave_unfinished(saved, partitions=[world.partition_of("default", ACME[0])])
+    saved.restore(partitions=range(4))
+    assert (world.client().exists(MARKER_KEY), world.topology.state.fences) == (False, ())
+
+
+def test_restore_that_fails_before_its_first_key_lifts_its_fence():
+    world = shop()
+    saved = SavedKeyspace(world)
+    saved.client.before["put"] = interrupt
+    with pytest.raises(Unauthorized, match=r"revoked$"):
+        saved.restore()
+    world.client().put(ACME[0], "2")
+
+
+def test_abandoning_lifts_the_fence_even_if_the_marker_cannot_be_deleted():
+    async def run(procedure):
+        return perform(world, procedure)
+
+    world, driver = shop(), SimpleNamespace(run=run)
+    saved = SavedKeyspace(world)
+    restore_id = leave_unfinished(saved)
+    client = ScanningClient(world.client())
+    client.before["get"] = interrupt
+    with pytest.raises(Unauthorized, match=r"no longer fences any key.*same command again"):
+        asyncio.run(abandon(driver, client, restore_id))
+    world.client().put(ACME[0], "2")
+    assert asyncio.run(abandon(driver, client, restore_id)) == ["default"]
+    assert not world.client().exists(MARKER_KEY)
 
 
 def test_each_tenant_keeps_its_own_fence_through_restarts_and_other_restores():
@@ -290,12 +348,12 @@ def test_lifted_fence_stops_the_restore_that_is_still_running(value):
     saved, client = SavedKeyspace(world), world.client()
     client.put(ACME[0], value)
 
-    def abandon():
+    def lift_and_write():
         (fence,) = world.topology.state.fences
         perform(world, lift_fences(fence.id))
         client.put(ACME[0], "new")
 
-    saved.client.before["put_many"] = abandon
+    saved.client.before["put_many"] = lift_and_write
     with pytest.raises(BadRequest, match=r"was abandoned.*see kvbus status$"):
         saved.restore()
     assert client.get(ACME[0]).value == b"new"

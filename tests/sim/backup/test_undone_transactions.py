@@ -125,7 +125,7 @@ def test_interrupted_restore_counts():
     world = shop()
     saved, client = SavedKeyspace(world), world.client()
     pay(client, "anna")
-    saved.client.before["put"] = interrupt
+    saved.client.before["put_many"] = interrupt
     with pytest.raises(Unauthorized, match="unfinished"):
         saved.restore()
     client.admin("lift_fence", {"fence": world.topology.state.fences[0].id})
