@@ -3,6 +3,7 @@
 import pickle
 
 import pytest
+from django.core.cache.backends.redis import RedisSerializer
 
 from kvbus.contrib.django import KvbusCache
 
@@ -66,7 +67,7 @@ def test_values_are_shared_with_a_version_that_writes_no_mark(kvbus_cluster, fun
     with kvbus_cluster.client() as client:
         cache.set("new", [1])
         client.put(f"django/{cache.make_key('old')}", pickle.dumps([2]))
-        assert pickle.loads(client.get(f"django/{cache.make_key('new')}").value) == [1]  # noqa: S301
+        assert RedisSerializer().loads(client.get(f"django/{cache.make_key('new')}").value) == [1]
     assert cache.get("old") == [2]
     cache.clear()
     assert cache.get_many(["new", "old"]) == {}
