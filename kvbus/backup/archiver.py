@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from kvbus.backup.archive import STEP_BACK_MS, Archive, ChangeObject
+from kvbus.backup.chains import continued_until_ms, read_chains
 from kvbus.backup.change_reader import GroupChanges, read_changes
 from kvbus.backup.manifest import Cut, Manifest
 from kvbus.backup.steps import Procedure, blocking
@@ -87,24 +88,29 @@ class Archiver:
             yield from self._write()
 
     def check_base(self, manifests: Sequence[Manifest], now_ms: int) -> Procedure[None]:
-        """Find out whether a restore from one of these backups can reach the end of the archive.
+        """Find out whether a restore from the newest of these backups can reach the end of the archive.
 
-        A backup that is dated after ``now_ms``, the cluster's time, does not count.
+        A backup that is degraded, or dated after ``now_ms``, the cluster's time, does not count.
         """
-        spans = yield from blocking(self._archive.spans)
-        last = self._last
-        # An object of this run may have been deleted, and only a later backup can pass that gap.
-        from_ms = max([last.run_start_ms, *(first for first, end in spans if first <= self.to_ms <= end)])
+        archive, last, to_ms = self._archive, self._last, self.to_ms
         history = Cut(self.origin, last.after).history
-        self.has_base = any(
-            (backup := each.keyspaces.get(last.keyspace))
+        bases = [
+            (backup.cut.positions, each.ended_at_ms)
+            for each in manifests
+            if (backup := each.keyspaces.get(last.keyspace))
             and backup.cut
             and not backup.is_degraded
             and backup.cut.history == history
-            and covers(backup.cut.positions, last.run_start)
-            and from_ms <= each.ended_at_ms <= max(now_ms, self._now_ms) + STEP_BACK_MS
-            for each in manifests
-        )
+            and each.ended_at_ms <= max(now_ms, self._now_ms) + STEP_BACK_MS
+        ]
+        if not (bases and covers(bases[-1][0], last.run_start) and last.run_start_ms <= bases[-1][1]):
+            self.has_base = False
+            return
+        # An object of this run may have been deleted, and only a later backup can pass that gap.
+        chains = yield from blocking(lambda: read_chains(archive, archive.names()))
+        # A new run may have begun during that read.
+        is_same_run = self._last.run_start_ms == last.run_start_ms
+        self.has_base = is_same_run and continued_until_ms(chains, *bases[-1]) >= to_ms
 
     @property
     def _reached_ms(self) -> int:

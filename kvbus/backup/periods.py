@@ -4,7 +4,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvbus.backup.archive import CHANGES, STEP_BACK_MS, Archive, ChangeObject, ObjectName
+from kvbus.backup.archive import CHANGES, Archive, ChangeObject, ObjectName, spans_of
+from kvbus.backup.chains import continued_until_ms, read_chains
 from kvbus.backup.manifest import Cut, Manifest
 from kvbus.backup.repository import CorruptBackup
 from kvbus.backup.stores import FileStore
@@ -42,18 +43,24 @@ def _bases(manifests: Iterable[Manifest]) -> dict[str, list[_Base]]:
 
 
 def find_periods(store: FileStore, manifests: Iterable[Manifest]) -> list[Period]:
-    """Return the periods that these backups and the names of the archived objects give, by keyspace and time."""
+    """Return the periods that the archives and these backups, which are in their order, give by keyspace and time."""
     periods: list[Period] = []
     for history, bases in _bases(manifests).items():
-        for from_ms, to_ms in Archive(store, history).spans():
-            ends_ms = [
-                each.ended_at_ms
-                for each in (base.manifest for base in bases)
-                # The span must have begun at the backup's cut, or before it.
-                if from_ms == each.ended_at_ms or from_ms <= min(each.taken_at_ms + STEP_BACK_MS, each.ended_at_ms)
-            ]
-            if ends_ms and min(ends_ms) < to_ms:
-                periods.append(Period(bases[0].keyspace, min(ends_ms), to_ms))
+        archive = Archive(store, history)
+        if not (spans := spans_of(names := [*archive.names()])):
+            continue
+        chains, limit_ms, own = read_chains(archive, names), spans[-1][1], list[Period]()
+        # A restore chooses the newest backup that has ended, even if the archive continues only an earlier one.
+        ranked = sorted(bases, key=lambda each: not each.manifest.keyspaces[each.keyspace].is_degraded)
+        for base in reversed(ranked):
+            from_ms = base.manifest.ended_at_ms
+            to_ms = min(continued_until_ms(chains, base.cut.positions, from_ms), limit_ms)
+            if from_ms <= to_ms and own and own[-1].from_ms == to_ms + 1:
+                own[-1] = own[-1]._replace(from_ms=from_ms)
+            elif from_ms < to_ms:
+                own.append(Period(base.keyspace, from_ms, to_ms))
+            limit_ms = min(limit_ms, from_ms - 1)
+        periods += own
     return sorted(periods)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from kvbus.backup.archive import STEP_BACK_MS, Archive, ObjectName
+from kvbus.backup.archive import STEP_BACK_MS, Archive, ObjectName, spans_of
 from kvbus.backup.change_reader import read_changes
 from kvbus.backup.change_table import ChangeTable
 from kvbus.backup.fold import END, Fold
@@ -41,7 +41,7 @@ def archived_until_ms(store: FileStore, base: Manifest, keyspace: str) -> int:
     This is not the end of the first unbroken period, because a missing object must not shorten a restore unnoticed.
     """
     cut = base.keyspaces[keyspace].cut
-    spans = Archive(store, cut.history).spans() if cut else []
+    spans = spans_of(Archive(store, cut.history).names()) if cut else []
     return spans[-1][1] if spans and spans[-1][1] > base.ended_at_ms else 0
 
 

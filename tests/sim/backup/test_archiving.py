@@ -1,5 +1,6 @@
 """Backups and followers archive the changes of a history."""
 
+from dataclasses import replace
 from random import Random
 from unittest.mock import ANY
 
@@ -128,7 +129,8 @@ def test_backlog_is_split_into_objects(tmp_path, monkeypatch):
 
 
 def test_follower_outlasts_a_failing_store(single):
-    single.follow()
+    # The follower records the keyspaces' definitions within five seconds of its first backup.
+    single.follow(8)
     single.store.is_failing = True
     single.put(*KEYS)
     single.run(5)
@@ -144,12 +146,15 @@ def test_follower_exits_when_its_credentials_have_expired(single, monkeypatch, f
         if to_folder.startswith(folder):
             raise ExpiredCredentials("the token has expired")
 
+    def change_key_and_setting():
+        single.put("a")
+        assert ask(single.world, "n1", "admin.keyspace", name="default", quota_bytes=1 << 30)["ok"]
+        single.run(10)
+
     single.follow()
     monkeypatch.setattr(single.store, "write", write)
-    single.put("a")
-    assert ask(single.world, "n1", "admin.keyspace", name="default", quota_bytes=1 << 30)["ok"]
     with pytest.raises(ExpiredCredentials):
-        single.run(10)
+        change_key_and_setting()
 
 
 @pytest.mark.parametrize("is_following", [False, True])
@@ -200,6 +205,32 @@ def test_verification_finds_a_missing_object_and_a_follower_takes_a_backup_after
     ((backup, problem),) = single.problems()
     assert backup == single.manifests[0].name
     assert "lacks changes of app after" in problem
+    single.follow()
+    assert len(single.manifests) == 2
+
+
+def test_follower_replaces_a_newest_backup_whose_cut_precedes_the_archive(single):
+    perform(single.world, single.full_backup())
+    slow = single.manifests.pop()
+    single.put("between the cuts")
+    single.follow()
+    single.manifests.append(replace(slow, ended_at_ms=single.now_ms()))
+    single.follow()
+    single.put("late")
+    single.run(2)
+    first, _, last = single.manifests
+    assert [from_ms for from_ms, _ in single.periods()] == [first.ended_at_ms, last.ended_at_ms]
+
+
+def test_follower_replaces_a_backup_during_which_an_object_is_missing(single):
+    kill = single.follow()
+    for key in KEYS[:3]:
+        single.put(key)
+        single.run(2)
+    kill()
+    first, second, *_ = sorted(single.archive().names())
+    single.manifests[0] = replace(single.manifests[0], ended_at_ms=second.to_ms)
+    single.archive().delete(first)
     single.follow()
     assert len(single.manifests) == 2
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvbus.backup.archive import STEP_BACK_MS, Archive, ChangeObject, ObjectName
+from kvbus.backup.archive import Archive, ChangeObject, ObjectName, spans_of
 from kvbus.backup.change_table import ChangeTable
 from kvbus.backup.fold import END, Fold
 from kvbus.backup.manifest import Cut, KeyspaceBackup, Manifest
@@ -106,7 +106,7 @@ def test_object_continues_only_a_position_that_it_contains(index, time_ms, expec
 def test_names_give_the_spans(archive, times, expected):
     for order, (from_ms, to_ms) in enumerate(times):
         archive.write(order, from_ms, to_ms, CHANGES)
-    assert archive.spans() == expected
+    assert spans_of(archive.names()) == expected
 
 
 @pytest.mark.parametrize(("index", "continues_all"), [(2, True), (1, False), (10, False)], ids=["next", "gap", "older"])
@@ -157,6 +157,14 @@ class Location:
             names.append(self.archive.write(to_ms, from_ms, to_ms, changes))
         return names
 
+    def add_backup(self, index, ended_at_ms, is_degraded=False):
+        first = self.manifests[0]
+        backup = replace(first.keyspaces["app"], cut=Cut((7, 0), at(index)), is_degraded=is_degraded)
+        self.manifests.append(replace(first, ended_at_ms=ended_at_ms, keyspaces={"app": backup}))
+
+    def periods(self):
+        return [(each.from_ms, each.to_ms) for each in find_periods(self.store, self.manifests)]
+
     def damage(self, name):
         self.store.write(self.archive.folder, str(name), b"damaged")
 
@@ -167,8 +175,8 @@ class Location:
 @pytest.mark.parametrize(
     ("ended_at_ms", "from_ms", "to_ms", "is_period"),
     [
-        pytest.param(60_000, 1000 + STEP_BACK_MS, 90_000, True, id="begins with the backup"),
-        pytest.param(60_000, 1001 + STEP_BACK_MS, 90_000, False, id="begins during the backup"),
+        pytest.param(60_000, 1000, 90_000, True, id="begins with the backup"),
+        pytest.param(60_000, 30_000, 90_000, True, id="begins at the cut during the backup"),
         pytest.param(60_000, 60_000, 90_000, True, id="begins at the cut of a long backup"),
         pytest.param(2000, 2001, 90_000, False, id="begins just after a short backup"),
         pytest.param(60_000, 500, 59_000, False, id="ends during the backup"),
@@ -181,6 +189,46 @@ def test_span_is_a_period_only_if_it_leads_from_the_cut_beyond_the_backup(
     location = Location(tmp_path, 1000, ended_at_ms)
     location.write_run((5, from_ms), (6, to_ms))
     assert find_periods(location.store, location.manifests) == ([("app", ended_at_ms, to_ms)] if is_period else [])
+
+
+def test_run_that_begins_during_a_backup_but_after_its_cut_is_listed_from_the_next_backup(tmp_path):
+    location = Location(tmp_path)
+    location.write_run((6, 540), (7, 750), (8, 850))
+    assert location.periods() == []
+    location.add_backup(7, 760)
+    assert location.periods() == [(760, 850)]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_no_period_is_listed_without_the_object_that_contains_the_cut(tmp_path, is_deleted):
+    location = Location(tmp_path)
+    first, _ = location.write_run((4, 450), (6, 540), (7, 750))
+    location.archive.delete(first) if is_deleted else location.damage(first)
+    assert location.periods() == []
+
+
+@pytest.mark.parametrize(("index", "to_ms"), [(6, 850), (7, 650)])
+def test_runs_that_overlap_in_time_form_one_period_only_if_no_change_lies_between_them(tmp_path, index, to_ms):
+    location = Location(tmp_path)
+    location.write_run((5, 550), (6, 650))
+    location.write_run((index, 640), (8, 850))
+    assert location.periods() == [(550, to_ms)]
+
+
+@pytest.mark.parametrize(("is_degraded", "to_ms"), [(False, 599), (True, 850)])
+def test_period_ends_where_a_restore_would_choose_a_backup_that_no_run_continues(tmp_path, is_degraded, to_ms):
+    location = Location(tmp_path)
+    location.write_run((5, 550), (8, 850))
+    location.add_backup(4, 600, is_degraded)
+    assert location.periods() == [(550, to_ms)]
+
+
+def test_listing_reads_only_the_ends_of_a_run(tmp_path, monkeypatch):
+    location, read, seen = Location(tmp_path), Archive.read, []
+    names = location.write_run(*((index, 100 * index + 50) for index in range(5, 12)))
+    location.add_backup(7, 760)
+    monkeypatch.setattr(Archive, "read", lambda archive, name: seen.append(name) or read(archive, name))
+    assert (location.periods(), seen) == ([(550, 1150)], [names[0], names[-1]])
 
 
 def test_verification_finds_a_gap_in_a_run_that_begins_at_the_backup(tmp_path):
