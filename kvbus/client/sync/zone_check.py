@@ -7,11 +7,12 @@ The results of the query are not enough. A count has none, and a bound that is o
 from contextlib import suppress
 
 from kvbus.client.collection.index_queries import Query
+from kvbus.client.collection.keys import Key
 from kvbus.client.collection.time_zones import require_comparable
+from kvbus.client.collection.view import View
 from kvbus.client.failures import InvalidValue
 from kvbus.client.sync.stored_index import StoredIndex
 from kvbus.client.values.index_fields import loaded_value
-from kvbus.client.values.json_codec import JsonCodec
 
 _EARLIEST = '"0001-01-01T00:00+23:59"'
 _SAMPLE_KEYS = 8
@@ -20,31 +21,31 @@ _SAMPLE_KEYS = 8
 class ZoneCheck[T]:
     """Reads the records with the earliest and the latest time, until it has seen that a field fits a form of time."""
 
-    def __init__(self, stored: StoredIndex, codec: JsonCodec[T]) -> None:
-        self._stored, self._codec = stored, codec
+    def __init__(self, stored: StoredIndex, view: View[T]) -> None:
+        self._stored, self._view = stored, view
         # The number of each such field, and whether its times have a zone.
         self._fitting = set[tuple[int, bool]]()
 
     def run(self, query: Query) -> None:
         """Raise ``TypeError`` if a time in the query has a zone and the records have none, or the reverse."""
-        for at, zone, time in query.conditions.times():
+        for at, zone in query.conditions.times():
             if (at, zone) in self._fitting:
                 continue
             field = self._stored.definition.fields[at]
-            records = [*self._first(query, at, reverse=False), *self._first(query, at, reverse=True)]
-            for record in records:
-                require_comparable(field, time, loaded_value(field, record))
+            records = self._first(query, at, reverse=False) | self._first(query, at, reverse=True)
+            require_comparable(field, zone, {key: loaded_value(field, record) for key, record in records.items()})
             if records:
                 self._fitting.add((at, zone))
 
-    def _first(self, query: Query, at: int, *, reverse: bool) -> list[T]:
+    def _first(self, query: Query, at: int, *, reverse: bool) -> dict[Key, T]:
         """Return the first valid record with a time in the field ``at`` that the earlier fields select, if any."""
         arguments, cursor = query.arguments.copy(), None
         arguments.update(equal=arguments["equal"][:at], start=_EARLIEST, end=None, reverse=reverse)
         while True:
             page = self._stored.page(**arguments, limit=_SAMPLE_KEYS, cursor=cursor)
-            for stored in page.values:
-                with suppress(InvalidValue):
-                    return [self._codec.decode(None, stored)]
+            for key, stored in zip(self._view.keys.decode_all(page.keys), page.values, strict=True):
+                if key is not None:
+                    with suppress(InvalidValue):
+                        return {key: self._view.codec.decode(key, stored)}
             if (cursor := page.cursor) is None:
-                return []
+                return {}

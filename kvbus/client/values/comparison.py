@@ -90,6 +90,10 @@ class Comparison:
             return self._of_sequences(cast("Collection[Any]", original), cast("Collection[Any]", loaded))
         return () if is_equal(original, loaded) else self._of_leaves(original, loaded)
 
+    def differing_paths(self, one: object, other: object) -> set[tuple[str, ...]]:
+        """Return the parts in which two loaded values differ."""
+        return {each.path for pair in ((one, other), (other, one)) for each in self.differences(*pair)}
+
     def _of_records(self, original: object, loaded: object, record: Record) -> Sequence[Difference]:
         if type(original) is not type(loaded):
             if _unparametrized(type(original)) is not _unparametrized(type(loaded)):

@@ -82,16 +82,6 @@ def find_unknown(codec: PydanticJson, values: Sequence[object], stored: Sequence
     return roots if any(each.kept for root in roots for each in root.tree()) else []
 
 
-def discard_path(olds: list[StoredObject], path: Sequence[Sequence[str]]) -> None:
-    """Keep no stored field on the way to a nested field. Each step of ``path`` has its aliases and then its name."""
-    objects = [root.children["",] for root in olds if ("",) in root.children]
-    for names in path:
-        for each in objects:
-            for name in names:
-                each.kept.pop(name, None)
-        objects = [each.children[names[-1],] for each in objects if (names[-1],) in each.children]
-
-
 def keep_unknown(codec: PydanticJson, value: object, stored: bytes, olds: list[StoredObject]) -> bytes:
     """Add the kept fields of ``olds`` to the JSON of ``value``, except those that would change how it loads.
 
@@ -272,10 +262,7 @@ def _with(stored: bytes, fields: Mapping[_Path, object]) -> bytes:
 
 def _loads_alike(codec: PydanticJson, stored: bytes, longer: bytes) -> bool:
     """Return whether two texts give the same value, apart from the parts that differ at each load, such as the time."""
-
-    def differing(one: object, other: object) -> set[_Path]:
-        return {each.path for pair in ((one, other), (other, one)) for each in codec.comparison.differences(*pair)}
-
+    differing = codec.comparison.differing_paths
     try:
         changed = differing(first := codec.load(stored), codec.load(longer))
         return not changed or changed <= differing(first, codec.load(stored))

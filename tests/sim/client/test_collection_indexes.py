@@ -264,7 +264,7 @@ def test_page_that_is_lost_to_an_interrupt_is_returned_by_the_next_step(tickets,
 
 
 @pytest.mark.parametrize("old_member", [None, "coordinator", "other"])
-def test_count_skips_the_keys_that_the_collection_skips(monkeypatch, old_member):
+def test_count_skips_the_keys_that_the_collection_skips_once_all_members_are_upgraded(monkeypatch, old_member):
     if old_member == "other":
         run_old_version(monkeypatch, "n4", features=tuple(each for each in FEATURES if each != COLLECTION_KEYS))
     if old_member == "coordinator":
@@ -275,7 +275,7 @@ def test_count_skips_the_keys_that_the_collection_skips(monkeypatch, old_member)
         records.put_many({key: {"n": 1} for key in ["", "a b", (-1, "{"), *((each,) for each in range(30))]})
         client.put_many({f"r/my notes {each}": '{"n": 1}' for each in range(30)})
         index = created(records, "number:n")
-        assert index.count((1,)) == records.count() == 33
+        assert (records.count(), index.count((1,))) == (33, 33 if old_member is None else 63)
         assert client.index_page(index.id, "r/", count=True).counted == 63
         if old_member is not None:
             with pytest.raises((BadRequest, Unsupported), match=COLLECTION_KEYS):

@@ -39,7 +39,7 @@ def indexed(cluster, times, *fields):
 
 def assert_refused(index, *parts, **bounds):
     for query in (index.page, index.count, lambda *arguments, **named: [*index.items(*arguments, **named)]):
-        with pytest.raises(TypeError, match=r"the field due .*astimezone\(\)"):
+        with pytest.raises(TypeError, match=r"the field due .*the key \(\d,\).*astimezone\(\)"):
             query(parts, **bounds)
 
 
@@ -60,16 +60,21 @@ def test_time_after_other_fields_is_compared_only_with_the_records_that_they_sel
     assert_refused(index, "anna", end=NAIVE)
 
 
-def test_records_of_both_forms_are_refused(kvbus_cluster):
-    index = indexed(kvbus_cluster, [NAIVE, AWARE + HOUR])
+@pytest.mark.parametrize("naive_at", range(3))
+def test_time_with_a_zone_takes_a_record_without_one_among_others_for_utc(kvbus_cluster, naive_at):
+    index = indexed(kvbus_cluster, [(NAIVE if at == naive_at else AWARE) + at * HOUR for at in range(3)])
+    for at in range(3):
+        bound = (AWARE + at * HOUR).astimezone()
+        assert [key for key, _ in index.items((bound,))] == [(at,)]
+        assert [index.count(start=bound), len(index.page(start=bound).items)] == [3 - at] * 2
+        assert len(index.page(end=bound).items) == at
     assert_refused(index, end=NAIVE)
-    assert_refused(index, end=AWARE)
 
 
-def test_each_returned_record_is_checked(kvbus_cluster):
-    index = indexed(kvbus_cluster, [AWARE - HOUR, NAIVE, AWARE + HOUR])
-    with pytest.raises(TypeError, match="time zone"):
-        index.page(start=AWARE)
+def test_remedy_works_if_only_unsampled_records_have_a_zone(kvbus_cluster):
+    index = indexed(kvbus_cluster, [NAIVE - HOUR, AWARE, NAIVE + HOUR])
+    assert_refused(index, start=AWARE)
+    assert [key for key, _ in index.items(start=AWARE.astimezone(UTC).replace(tzinfo=None))] == [(1,), (2,)]
 
 
 @pytest.mark.parametrize("stored", [AWARE, NAIVE])

@@ -1,14 +1,13 @@
 """An index answers for the records as its collection loads them, whatever another program has stored."""
 
-import json
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from enum import Enum
 from typing import Annotated
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, StringConstraints, model_validator
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, StringConstraints, model_validator
 
 from kvbus import IndexNotReady, InvalidValue, Overloaded, Unsupported
 from kvbus.client.collection.loaded_fields import LoadedFields
@@ -18,6 +17,7 @@ pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces={"default": {"mode
 OWNER, TIME = UUID(int=0xABCDEF), datetime(2026, 1, 1, tzinfo=UTC)
 Lower = Annotated[str, StringConstraints(to_lower=True)]
 DONE = '{"done": true}'
+VALUE_BYTES = 10_240
 
 
 class Ticket(BaseModel):
@@ -63,6 +63,35 @@ class Person:
 
     def __post_init__(self):
         self.folded, self.initial = self.name.casefold(), self.name[0]
+
+
+class Login(BaseModel):
+    email: Lower = ""
+    password_hash: str = Field("", exclude=True)
+    token: SecretStr | None = None
+    amount: float = 0.0
+    seen: datetime | None = None
+    due: date = None
+    session: UUID = Field(default_factory=uuid4)
+    user: User | None = None
+    fallback: User = Field(default_factory=lambda: User(price=2.5))
+
+
+class Account(BaseModel, extra="forbid"):
+    """Its validator converts the old fields only while the new one is missing."""
+
+    cents: int
+    note: str = ""
+    pin: str = Field("", exclude=True)
+    user: User | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, data):
+        if "cents" in data:
+            return {name: value for name, value in data.items() if name in ("cents", "euros")}
+        user = {"email": data["user"].split()[0]} if "user" in data else None
+        return {"cents": 0, "note": data.get("memo", ""), "pin": data.get("code", ""), "user": user}
 
 
 @pytest.fixture
@@ -119,6 +148,20 @@ def test_refusal_counts_the_records_of_the_collection_and_names_the_field(client
         client.collection("r/", User).index("price", "email").create()
 
 
+@pytest.mark.parametrize(
+    ("kind", "name", "stored", "values"),
+    [
+        (User, "email", '{"email": "A"}', """is stored as "A" but loads as 'a'"""),
+        (User, "price", '{"price": 0.98999999999999999}', "is stored as 0.98999999999999999 but loads as 0.99"),
+        (Ticket, "status", DONE, "is not stored but loads as 'closed'"),
+    ],
+)
+def test_refusal_shows_the_value_that_rewrite_would_replace(client, kind, name, stored, values):
+    client.put("r/old", stored)
+    with pytest.raises(InvalidValue, match=f"the field {name} {values}.*replaces the stored value"):
+        client.collection("r/", kind).index(name).create()
+
+
 def test_create_of_an_existing_index_reads_no_records(client, by_status, monkeypatch):
     client.put("r/late", DONE)
     monkeypatch.setattr(client, "_next_page", lambda *_: pytest.fail("create has scanned the records"))
@@ -164,8 +207,86 @@ def test_rewrite_keeps_unknown_fields_and_the_ttl_and_leaves_other_records(clien
     rev = client.put("r/new", '{"email": "b"}').rev
     assert client.collection("r/", User).index("email").rewrite() == 1
     old = client.get("r/old", with_ttl=True)
-    assert json.loads(old.value).items() >= {"email": "a", "colour": "red"}.items()
+    assert old.value == b'{"email": "a", "colour": "red"}'
     assert (0 < old.ttls_ms[0] <= 60_000, client.get("r/new").rev) == (True, rev)
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize(
+    "others",
+    [
+        '"password_hash": "hash"',
+        '"token": "hunter2"',
+        '"amount": 12345678901234567891, "unknown": [0.10000000000000000001, 1E400]',
+        '"seen": "2026-01-01T00:00:00.123456789Z"',
+        '"email" : "Duplicate" ,\n"note":"\\u00e9 é \\"email\\": }", "inner": {"email": "A"}',
+    ],
+)
+def test_rewrite_changes_no_byte_outside_the_fields_that_differ(client, others, exact):
+    template = ' {%s, "\\u0065mail": "%s", "user": {"price": 1.50, "userName": "%s"} }\n'
+    client.put("r/old", template % (others, "A", "B"))
+    assert client.collection("r/", Login, exact=exact).index("email", "user.login", "user.price").rewrite() == 1
+    assert client.get("r/old").value.decode() == template % (others, "a", "b")
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "stored", "rewritten"),
+    [
+        (Ticket, "status", DONE, '{"done": true,"status":"closed"}'),
+        (User, "settings.newsletter", "{ }", '{ "settings":{"newsletter":true}}'),
+        (Login, "fallback.price", "{}", '{"fallback":{"price":2.5}}'),
+    ],
+)
+def test_rewrite_adds_a_missing_field_beside_the_stored_ones(client, kind, name, stored, rewritten):
+    client.put("r/old", stored)
+    assert client.collection("r/", kind).index(name).rewrite() == 1
+    assert client.get("r/old").value.decode() == rewritten
+
+
+def test_rewrite_adds_a_whole_missing_object_if_its_other_fields_would_change(client):
+    client.put("r/old", '{"token": "hunter2"}')
+    logins = client.collection("r/", Login)
+    assert logins.index("fallback.email").rewrite() == 1
+    assert (logins["old"].fallback, logins["old"].token) == (User(price=2.5), SecretStr("hunter2"))
+
+
+def test_rewrite_stores_a_default_that_changes_at_each_load(client):
+    client.put("r/old", "{}")
+    logins = client.collection("r/", Login)
+    assert logins.index("session").rewrite() == 1
+    assert logins["old"] == logins["old"]
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [
+        ("cents", '{"memo": "x"}'),
+        ("cents", '{"code": "1234"}'),
+        ("cents", '{"euros": 0}'),
+        ("user.email", '{"user": "anna (on leave)"}'),
+    ],
+    ids=["other field changes", "excluded field changes", "becomes invalid", "no object"],
+)
+def test_rewrite_leaves_a_record_that_would_load_as_another_value(client, name, stored):
+    rev = client.put("r/old", stored).rev
+    with pytest.raises(InvalidValue, match=f"key 'old': .*left 1 record unchanged.*the field {name} "):
+        client.collection("r/", Account).index(name).rewrite()
+    assert client.get("r/old").rev == rev
+
+
+def test_rewrite_continues_past_the_records_that_it_cannot_write(client, monkeypatch):
+    monkeypatch.setattr(sync_index, "_REWRITTEN_KEYS", 4)
+    client.put_many({f"r/{each}": "{}" if each % 3 else '{"memo": "x"}' for each in range(12)})
+    index = client.collection("r/", Account).index("cents")
+    with pytest.raises(InvalidValue, match=r"key '[0369]': .*rewrote 8 records and left 4 records unchanged"):
+        index.rewrite()
+    assert [b"cents" in client.get(f"r/{each}").value for each in range(12)] == [False, True, True] * 4
+
+
+def test_rewrite_continues_past_a_record_that_would_become_too_large(client):
+    client.put_many({"r/a": DONE, "r/full": DONE.ljust(VALUE_BYTES), "r/z": DONE})
+    with pytest.raises(InvalidValue, match=r"key 'full': .*rewrote 2 records and left 1 record unchanged"):
+        client.collection("r/", Ticket).index("status").rewrite()
 
 
 @pytest.mark.parametrize("is_after_the_read", [False, True])
