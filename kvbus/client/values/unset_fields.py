@@ -44,7 +44,7 @@ def omit_unset(converter: PydanticJson, value: object, stored: bytes) -> bytes:
 
 
 def _unset_nulls(value: object, written: object) -> Iterator[tuple[_Field, dict[str, object]]]:
-    """Yield each unset field that is None, with the object in ``written`` that has its null."""
+    """Yield each unset field that has its default None, with the object in ``written`` that has its null."""
     if getattr(type(value), "__pydantic_root_model__", False):
         yield from _unset_nulls(vars(value)["root"], written)
     elif isinstance(written, list) and isinstance(value, Collection):
@@ -62,5 +62,11 @@ def _unset_nulls(value: object, written: object) -> Iterator[tuple[_Field, dict[
         for name, part in members.items():
             if part is not None:
                 yield from _unset_nulls(field_value(value, name), part)
-            elif name not in given and field_value(value, name, ...) is None:
+            elif name not in given and field_value(value, name, ...) is None and _defaults_to_none(value, name):
                 yield (type(value), name), members
+
+
+def _defaults_to_none(model: object, name: str) -> bool:
+    """Return whether a field's default is the constant None. A factory could give the worker another value."""
+    fields: Mapping[str, object] = getattr(type(model), "__pydantic_fields__", {})
+    return getattr(fields.get(name), "default", ...) is None

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from uuid import UUID, uuid4
 
@@ -63,6 +64,18 @@ def test_other_defaults_and_the_nulls_that_select_a_class_are_stored(kvbus_clust
     queue.put(sent)
     received = queue.claim().value
     assert (dict(received), received.patch.model_fields_set) == (dict(sent), {"name"})
+
+
+def test_null_from_a_default_factory_is_stored(kvbus_cluster):
+    user = ContextVar("user", default=None)
+
+    class Mail(BaseModel):
+        sender: str | None = Field(default_factory=user.get)
+
+    queue = kvbus_cluster.client().queue("job/", Mail)
+    queue.put(Mail())
+    with user.set("the user of the previous job"):
+        assert queue.claim().value.sender is None
 
 
 def test_collection_stores_every_field(kvbus_cluster):
