@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvbus import BadRequest
+from kvbus import BadRequest, RequestTimeout
 
 KEYSPACES = {"default": {"mode": "cp", "placement": "tags"}, "one": {"mode": "cp", "placement": "one"}}
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
@@ -67,3 +67,20 @@ async def test_only_the_task_of_a_transaction_cannot_put(kvbus_cluster):
         with pytest.raises(RuntimeError, match="within"):
             await transaction
         assert [(await queue.claim()).value, await queue.claim()] == [2, None]
+
+
+def test_repeated_acknowledgement_may_name_a_fresh_tag(kvbus_cluster):
+    client = kvbus_cluster.client(keyspace="one")
+    queue, tags = client.queue("job/", int), iter(["first", "second"])
+    queue.put(1)
+    job = queue.claim()
+
+    def finish(t):
+        t.put(f"order/{{{next(tags)}}}", "1")
+        job.ack(t)
+
+    kvbus_cluster.lose_next_reply()
+    with pytest.raises(RequestTimeout):
+        client.transact(finish)
+    client.transact(finish)
+    assert [client.get(f"order/{{{tag}}}").value for tag in ("first", "second")] == [b"1", None]

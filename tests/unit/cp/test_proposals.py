@@ -200,6 +200,13 @@ def status_with_placement_one(leader, once, *keys, mark=None):
         (b"order-45", [b"{acme}a", b"total"], [b"total", b"{bolt}a"], "refused"),
         (b"order-2027-00045", [b"{acme}a"], [b"{bolt}a"], "refused"),
         (b"%032d" % 45, [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"9f1c2b6e-0d3a-5c55-8e7b-5a6d4f3e2c10", [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"9f1c2b6e0d3a3c558e7b5a6d4f3e2c10", [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"00000000-0000-0000-0000-000000000045", [b"{acme}a"], [b"{bolt}a"], "refused"),
+        (b"order-45", [b"{acme}a", b"mail/{#}1@"], [b"{bolt}a", b"mail/{#}2@"], "refused"),
+        (b"order-45", [b"{acme}a"], [b"mail/{#}2@"], "replayed"),
+        (b"order-45", [b"mail/{#9f1c}1"], [b"{acme}a"], "replayed"),
+        (b"019f1c2b-0d3a-7c55-8e7b-5a6d4f3e2c10", [b"{new1}a"], [b"{new2}a"], "replayed"),
         (b"order-45", [b"{acme}a"], [b"{acme}b"], "replayed"),
         (b"order-45", [b"{new1}a", b"{acme}a"], [b"{new2}a", b"{acme}a"], "replayed"),
         (b"order-45", [b"{acme}a"], [b"plain"], "replayed"),
@@ -209,7 +216,7 @@ def status_with_placement_one(leader, once, *keys, mark=None):
         (bytes.fromhex("9f1c2b6e0d3a4c558e7b5a6d4f3e2c10"), [b"{new1}a"], [b"{new2}a"], "replayed"),
     ],
 )
-def test_id_that_is_no_uuid_is_refused_if_it_returns_with_only_other_tags(once, first, second, status):
+def test_id_that_is_no_random_uuid_is_refused_if_it_returns_with_only_other_tags(once, first, second, status):
     leader = Leader()
     assert status_with_placement_one(leader, once, *first, mark=b"own") == "committed"
     records = leader.records()

@@ -15,18 +15,21 @@ from kvbus.core.placement.tags import prefix_tag
 
 _DIGEST_BYTES = 4
 _UUID_BYTES = 16
-# Without dashes, only the version and the variant distinguish a UUID from a padded number.
-_UUID_TEXT = re.compile(
-    rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{12}[1-8][0-9a-f]{3}[89ab][0-9a-f]{15}", re.IGNORECASE
+# Only the versions 4 and 7 are random. Two tenants can derive the same UUID of another version.
+_RANDOM_UUID = re.compile(
+    rb"[0-9a-f]{8}(-?)[0-9a-f]{4}\1[47][0-9a-f]{3}\1[89ab][0-9a-f]{3}\1[0-9a-f]{12}", re.IGNORECASE
 )
+_PLACEHOLDER = b"#"
+"""The start of the hash tag of a job that was given none. Such a tag names no tenant."""
 
 
 def owners_of(once: bytes, keys: Iterable[bytes]) -> bytes:
     """Return the checksums of the hash tags in ``keys``, or nothing if no other tenant can choose the same id."""
-    if _is_uuid(once):
+    if _is_random(once):
         return b""
     tags = (prefix_tag("tags", key) for key in keys)
-    return b"".join(dict.fromkeys(crc32(tag).to_bytes(_DIGEST_BYTES) for tag in tags if tag))
+    tenants = (tag for tag in tags if tag and not tag.startswith(_PLACEHOLDER))
+    return b"".join(dict.fromkeys(crc32(tag).to_bytes(_DIGEST_BYTES) for tag in tenants))
 
 
 def are_strangers(owners: bytes, others: bytes) -> bool:
@@ -35,7 +38,7 @@ def are_strangers(owners: bytes, others: bytes) -> bool:
     return bool(owners and others) and {*recorded}.isdisjoint(repeated)
 
 
-def _is_uuid(once: bytes) -> bool:
+def _is_random(once: bytes) -> bool:
     """The random ids of ``retry_writes`` and of the gateway have the binary form, so they cost no further record."""
     is_binary = len(once) == _UUID_BYTES and once.decode(errors="ignore").encode() != once
-    return is_binary or _UUID_TEXT.fullmatch(once) is not None
+    return is_binary or _RANDOM_UUID.fullmatch(once) is not None
