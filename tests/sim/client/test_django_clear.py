@@ -61,6 +61,14 @@ def test_clear_with_a_key_function_spares_other_caches(kvbus_cluster, other):
     assert (pages.get_many(stored), sessions.get_many(stored)) == ({}, stored)
 
 
+def test_clear_finds_the_keys_of_an_earlier_key_function_or_another_tenant(kvbus_cluster):
+    before = KvbusCache(kvbus_cluster.url(), {"KEY_FUNCTION": tenant_key})
+    after = KvbusCache(kvbus_cluster.url(), {"KEY_FUNCTION": lambda key, prefix, version: f"bolt:{key}"})
+    before.set("key", 1)
+    after.clear()
+    assert not before.has_key("key")
+
+
 @pytest.mark.parametrize("function", [None, tenant_key])
 def test_values_are_shared_with_a_version_that_writes_no_mark(kvbus_cluster, function):
     cache = KvbusCache(kvbus_cluster.url(), {"KEY_PREFIX": "pages", "KEY_FUNCTION": function})
