@@ -85,6 +85,16 @@ def test_feed_of_a_collection_with_a_hash_tag_omits_a_nested_one_and_takes_an_ea
         assert next_changes(orders.changes(after=cursor)).changes == [ItemChange(("acme", 1), 2)]
 
 
+def test_cursor_names_the_prefix_that_the_caller_has_given(single):
+    """A client of 0.12.0 follows a collection without the brace, and shares its cursors during a deployment."""
+    client = single.client()
+    cursor = next(client.collection("order/", int, hash_tag=True).changes()).cursor
+    client.put("order/{acme}", "1")
+    assert [change.key for change in next_changes(client.changes("order/", cursor)).changes] == [b"order/{acme}"]
+    with pytest.raises(BadRequest, match="another prefix"):
+        client.changes("order/{", cursor)
+
+
 @pytest.mark.asyncio
 async def test_watch_of_a_collection_with_a_hash_tag_omits_a_nested_one(kvbus_cluster):
     async with kvbus_cluster.async_client() as client:
