@@ -231,17 +231,34 @@ def documents(table: str, columns: Columns) -> dict[str, object]:
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|", ", "])
 def test_table_without_a_value_column_loads_as_documents_of_texts(separator: str) -> None:
-    table = 'Stock\n\nName,SKU,Unit price ,ttl_ms,\nÖl,0017,2.50,true,\n"a ""b""",0018, ,\n,,,\nTee,0019\n'
+    table = 'Stock\n\nName,SKU,Unit price ,sold,\nÖl,0017,2.50,true,\n"a ""b""",0018, ,\n,,,\nTee,0019\n'
     assert documents(table.replace(",", separator), Columns("sku")) == {
-        "0017": {"Name": "Öl", "SKU": "0017", "Unit price": "2.50", "ttl_ms": "true"},
+        "0017": {"Name": "Öl", "SKU": "0017", "Unit price": "2.50", "sold": "true"},
         "0018": {"Name": 'a "b"', "SKU": "0018"},
         "0019": {"Name": "Tee", "SKU": "0019"},
     }
 
 
-@pytest.mark.parametrize("title", ["members", "fields", "siblings", "key", "keyspace"])
-def test_document_may_have_the_field_names_of_a_dump(title: str) -> None:
-    assert documents(f"id,name,{title}\na,Anna,3\n", Columns("id")) == {"a": {"id": "a", "name": "Anna", title: "3"}}
+def test_document_may_have_a_field_called_key() -> None:
+    assert documents("id,key\na,3\n", Columns("id")) == {"a": {"id": "a", "key": "3"}}
+
+
+@pytest.mark.parametrize("title", ["ttl_ms", "TTL ms", "members", "siblings", "keyspace", *DUMP_FIELDS])
+def test_column_with_a_meaning_does_not_become_a_field_of_a_document(title: str) -> None:
+    with pytest.raises(ConfigError, match=f"column '{title}' has a special meaning.*rename"):
+        read(f"id,name,{title}\na,Anna,3\n", Columns("id"))
+
+
+def test_skipping_the_other_columns_needs_a_value_column() -> None:
+    with pytest.raises(ConfigError, match=r"no column value.*--value to select one of: id, name"):
+        read("id,name\na,Anna\n", Columns("id", skips_others=True))
+
+
+@pytest.mark.parametrize(("title", "count"), [("val", 1), ("value", 0)])
+def test_documents_are_announced_once(title: str, count: int) -> None:
+    notes: list[str] = []
+    assert len([*entries([f"id,{title}\n", "a,1\n", "b,2\n"], Columns("id"), notes.append)]) == 2
+    assert ["JSON object" in note and "--value" in note for note in notes] == [True] * count
 
 
 def test_table_of_only_keys_and_members_still_loads_sets() -> None:
@@ -263,8 +280,7 @@ def test_row_that_is_no_document_is_reported(row: str, reason: str) -> None:
 
 
 def test_document_has_no_field_without_a_title_or_with_a_repeated_one() -> None:
-    assert "--skip-others" in str(read(",id\n0,a\n", Columns("id"))[0][1])
-    assert documents(",id\n0,a\n", Columns("id", skips_others=True)) == {"a": {"id": "a"}}
+    assert str(read(",id\n0,a\n", Columns("id"))[0][1]).endswith("or give each column a title")
     with pytest.raises(ConfigError, match="two columns called 'name'"):
         read("id,name,name\na,1,2\n", Columns("id"))
 
