@@ -13,11 +13,12 @@ def answer_of(names: Resolver, host: str, unlike: Sequence[str] = ()) -> Sequenc
 
 
 def test_hanging_lookup_does_not_block_other_lookups() -> None:
-    end, asked = Event(), []
+    hangs, end, asked = Event(), Event(), []
 
     def hang_at_first(host: str) -> Sequence[str]:
         asked.append(host)
         if asked.count(host) == 1 and host == "dead":
+            hangs.set()
             end.wait()
             return ["10.0.0.1"]
         return ["10.0.0.2"]
@@ -25,6 +26,7 @@ def test_hanging_lookup_does_not_block_other_lookups() -> None:
     names = Resolver(hang_at_first)
     try:
         names.look_up("dead", 0.0)
+        assert hangs.wait(10)
         names.look_up("alive", 0.0)
         assert answer_of(names, "alive") == ["10.0.0.2"]
         names.look_up("dead", 0.1)
