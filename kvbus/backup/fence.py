@@ -31,10 +31,10 @@ def require_upgraded_members(survey: Survey) -> None:
         )
 
 
-def open_fences(wanted: Sequence[RestoreFence], *, resumes: Sequence[int]) -> Procedure[int]:
+def open_fences(wanted: Sequence[RestoreFence], *, replaces: Sequence[int]) -> Procedure[int]:
     """Open fences that differ only in their keyspaces, and return their id once the members know them.
 
-    The fences with the ids in ``resumes`` must still be open.
+    ``replaces`` must have the ids of exactly those fences that the new ones cover.
 
     Raises:
         ClientError: The change has failed, or has not reached a member that responds.
@@ -48,13 +48,25 @@ def open_fences(wanted: Sequence[RestoreFence], *, resumes: Sequence[int]) -> Pr
         "partitions": sorted(first.partitions),
         "markers": [each.marker for each in wanted],
         "command": first.command,
-        "resumes": resumes,
+        "replaces": replaces,
     }
     survey = yield from change_topology("fence", fields, has_epoch=True)
     for each in survey.fences:
         if each.covers(first) and first.covers(each):
             return each.id
     raise BadRequest("another command has abandoned this restore or taken it over; see kvbus status")
+
+
+def set_markers(restore_id: int, fences: Sequence[RestoreFence]) -> Procedure[None]:
+    """Store the markers of ``fences`` in the open fences of a restore.
+
+    Raises:
+        ClientError: Another command has lifted them, or the change has failed.
+    """
+    markers = {each.keyspace: each.marker for each in fences}
+    yield from change_topology(
+        "mark_fence", {"fence": restore_id, "keyspaces": [*markers], "markers": [*markers.values()]}
+    )
 
 
 def lift_fences(restore_id: int) -> Procedure[None]:
@@ -81,20 +93,37 @@ async def await_earlier_writes(client: AsyncClient, fence: RestoreFence, survey:
 
 
 @asynccontextmanager
-async def before_first_write(
-    driver: Driver, fence: RestoreFence, warn: Callable[[str], object], *, takes_over: bool
-) -> AsyncGenerator[None]:
-    """Lift the fence if the block fails, unless it ``takes_over`` keys that an earlier run has left half restored."""
+async def opened_fence(
+    driver: Driver, wanted: Sequence[RestoreFence], survey: Survey, warn: Callable[[str], object]
+) -> AsyncGenerator[RestoreFence]:
+    """Open fences, and yield the first. ``survey`` is the one on which the restore has based its checks.
+
+    The block precedes the first key. If it fails, the fences are therefore lifted again, unless they have taken over
+    keys that an earlier run has left half restored.
+    """
+    replaces = [*dict.fromkeys(old.id for old in survey.fences if any(new.covers(old) for new in wanted))]
+    with advice_on_failure(None, warn):
+        fence = wanted[0]._replace(id=await driver.run(open_fences(wanted, replaces=replaces)))
     with advice_on_failure(fence, warn):
         try:
-            yield
+            yield fence
             return
         except ClientError as error:
-            if takes_over:
+            if replaces:
                 raise
             failure = error
         await driver.run(lift_fences(fence.id))
     raise failure
+
+
+@contextmanager
+def advice_on_stray_marker(fence: RestoreFence) -> Generator[None]:
+    """Add the remedy for a marker that was stored although its write has failed."""
+    try:
+        yield
+    except ClientError as error:
+        advice = f"no key was restored; if backups now report an unfinished restore, run: {fence.abandon_command}"
+        raise type(error)(f"{error.message}; {advice}", definite=error.definite, details=error.details) from error
 
 
 @contextmanager

@@ -32,6 +32,32 @@ def unfinished_runs(keyspace: str, stored: Markers, fences: Sequence[RestoreFenc
             yield fence.id, marker
 
 
+async def write_markers(client: AsyncClient, markers: Mapping[str, Marker], *, is_exact: bool) -> None:
+    """Store the marker of a restore in each keyspace, unless the key identifies a restore that must outlast it."""
+    stored = await read_markers(client, [*markers])
+    wanted = {name: each.encode(is_exact=is_exact) for name, each in markers.items() if _may_write(each, stored[name])}
+    await with_retries([partial(client.put, MARKER_KEY, value, keyspace=name) for name, value in wanted.items()])
+
+
+def _may_write(marker: Marker, stored: Sequence[Marker]) -> bool:
+    unfenced = [each for each in stored if not each.has_fence]
+    if marker.is_merge:
+        return not (stored if marker.has_fence else unfenced)
+    return all(map(marker.covers, unfenced))
+
+
+async def release_markers(driver: Driver, client: AsyncClient, keyspaces: Sequence[str], marker: Marker) -> None:
+    """Delete the marker keys after the restore of ``marker``, or pass them on to a restore that still has a fence."""
+    stored = await read_markers(client, keyspaces)
+    owned = [name for name in keyspaces if all(each.has_fence or marker.covers(each) for each in stored[name])]
+    # The fences are read after the markers, because another restore may be starting.
+    fences = (await driver.run(survey_ready_members())).fences
+    heirs = {each.keyspace: each.marker for each in fences if each.keyspace in owned and each.marker}
+    puts = {name: value for name, value in heirs.items() if not all(each.has_fence for each in stored[name])}
+    await with_retries([partial(client.put, MARKER_KEY, value, keyspace=name) for name, value in puts.items()])
+    await delete_markers(client, [name for name in owned if name not in heirs])
+
+
 async def delete_markers(client: AsyncClient, keyspaces: Collection[str]) -> None:
     await with_retries([partial(client.delete, MARKER_KEY, keyspace=name) for name in keyspaces])
 

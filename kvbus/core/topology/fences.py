@@ -30,7 +30,7 @@ class RestoreFence(NamedTuple):
         partitions: If it is not empty, only the selected keys in these partitions are fenced.
         refuses_reads: Whether the keyspace was empty, so that a read would wrongly report keys as absent.
         command: The command that finishes the restore.
-        marker: The encoded marker by which that command recognises its earlier run.
+        marker: The encoded marker by which that command recognises its earlier run, once that has passed its checks.
     """
 
     id: int

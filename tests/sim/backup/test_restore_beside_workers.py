@@ -98,7 +98,8 @@ def test_restore_of_a_drained_queue_sets_its_jobs_aside(tmp_path, monkeypatch):
     assert site.client.get("paid/{acme}").value == b"100"
 
 
-def test_repeated_restore_spares_a_keyspace_that_was_finished_separately(tmp_path, monkeypatch):
+@pytest.mark.parametrize("options", [[], ["--overwrite"]])
+def test_repeated_restore_spares_a_keyspace_that_was_finished_separately(tmp_path, monkeypatch, options):
     async def fail(writer, page):
         raise Unauthorized("the credentials were revoked")
 
@@ -108,11 +109,11 @@ def test_repeated_restore_spares_a_keyspace_that_was_finished_separately(tmp_pat
     site.replace_cluster()
     with monkeypatch.context() as patch:
         patch.setattr(PageWriter, "write", fail)
-        site.restore(code=1)
+        site.restore(*options, code=1)
     site.restore("--ks", "default", "--overwrite")
     site.client.put("key", "new", keyspace="default")
-    assert "select only them with --ks app" in site.restore(code=1).output
-    site.restore("--ks", "app")
+    assert "select only them with --ks app" in site.restore(*options, code=1).output
+    site.restore("--ks", "app", *options)
     assert [site.client.get("key", keyspace=name).value for name in ("app", "default")] == [b"old", b"new"]
 
 

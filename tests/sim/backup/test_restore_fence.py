@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvbus import BadRequest, LockTimeout, NoQuorum, RequestTimeout, Unauthorized, Unsupported
-from kvbus.backup import restore
+from kvbus.backup import fence, restore
 from kvbus.backup.abandon import abandon
 from kvbus.backup.fence import lift_fences
 from kvbus.client.api.lease import Lease, lock_settings
@@ -143,10 +143,10 @@ def test_write_between_the_check_and_the_fence_stops_a_restore_that_needs_an_emp
         client.put(ACME[0], "new")
         return open_fences(wanted, **options)
 
-    world, open_fences = shop(mode), restore.open_fences
+    world, open_fences = shop(mode), fence.open_fences
     world.client().admin("keyspace", {"name": "copy", "mode": mode, "placement": "tags"})
     saved, client = SavedKeyspace(world), world.client(keyspace="copy")
-    monkeypatch.setattr(restore, "open_fences", write_first)
+    monkeypatch.setattr(fence, "open_fences", write_first)
     with pytest.raises(BadRequest, match=r"already has keys; .* new keyspace$"):
         saved.restore("copy", overwrite=False)
     assert [(each.key, each.value) for each in client.scan("", with_values=True)] == [(ACME[0], b"new")]
@@ -175,10 +175,10 @@ def test_restore_waits_for_a_transaction_that_was_proposed_before_the_fence(monk
         world.timeline.run(0.1)
         return open_fences(wanted, **options)
 
-    world, open_fences, replies = shop(nodes=3), restore.open_fences, []
+    world, open_fences, replies = shop(nodes=3), fence.open_fences, []
     saved, plain, commit = SavedKeyspace(world), world.open_plain_client("n1"), LeaderState.quorum_commit_index
     world.timeline.run(1)
-    monkeypatch.setattr(restore, "open_fences", propose_first)
+    monkeypatch.setattr(fence, "open_fences", propose_first)
     saved.client.after["get_many"] = lambda: world.timeline.run(3)
     saved.restore(tag=b"acme")
     assert replies[0]["ok"]
@@ -250,11 +250,11 @@ def test_repeated_restore_writes_nothing_if_the_earlier_fence_is_lifted_while_it
         client.put(ACME[0], "new")
         return (yield from open_fences(wanted, **options))
 
-    world, open_fences = shop(mode), restore.open_fences
+    world, open_fences = shop(mode), fence.open_fences
     saved, client = SavedKeyspace(world), world.client(keyspace="copy")
     earlier = leave_unfinished(saved, "copy", overwrite=False)
-    monkeypatch.setattr(restore, "open_fences", lift_first)
-    with pytest.raises(BadRequest, match="has finished or was abandoned meanwhile"):
+    monkeypatch.setattr(fence, "open_fences", lift_first)
+    with pytest.raises(BadRequest, match="has begun or ended meanwhile"):
         saved.restore("copy", overwrite=False)
     assert (client.get(ACME[0]).values, world.topology.state.fences) == ([b"new"], ())
 
@@ -271,6 +271,76 @@ def test_interrupted_restores_of_two_tenants_keep_backups_degraded_until_both_ar
         assert back_up(world)[0]["default"].is_restoring
         assert saved.restore(overwrite=False, tag=tag)["default"].restored == 4
     assert not back_up(world)[0]["default"].is_restoring
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("finished", [0, 1])
+def test_restores_with_and_without_a_fence_each_outlast_the_other(order, finished):
+    world = shop()
+    saved, client = SavedKeyspace(world), world.client()
+    restores = [{"tag": b"acme", "overwrite": False}, {"tag": b"globex", "if_absent": True}]
+    client.delete_many(VALUES), client.put("other", "1")
+    for number in order:
+        saved.client.after["cas" if number else "put_many"] = interrupt
+        with pytest.raises(Unauthorized):
+            saved.restore(**restores[number])
+    for number in (finished, 1 - finished):
+        assert client.exists(MARKER_KEY)
+        saved.restore(**restores[number])
+    assert not client.exists(MARKER_KEY)
+    assert [each.value for each in client.get_many(VALUES)] == [b"1"] * 8
+
+
+def test_run_that_was_killed_before_its_check_does_not_let_a_repetition_skip_it(monkeypatch):
+    def write_first(wanted, **options):
+        client.put(GLOBEX[0], "new")
+        saved.client.before["cas"] = kill
+        return open_fences(wanted, **options)
+
+    def kill():
+        raise SystemError
+
+    world, open_fences = shop(), fence.open_fences
+    saved, client = SavedKeyspace(world), world.client()
+    client.delete_many(GLOBEX)
+    leave_unfinished(saved, tag=b"acme")
+    monkeypatch.setattr(fence, "open_fences", write_first)
+    with pytest.raises(SystemError):
+        saved.restore(overwrite=False, tag=b"globex")
+    monkeypatch.undo()
+    with pytest.raises(BadRequest, match="already has keys"):
+        saved.restore(overwrite=False, tag=b"globex")
+    assert client.get(GLOBEX[0]).value == b"new"
+
+
+def test_restore_does_not_take_over_a_fence_that_was_opened_after_its_checks(monkeypatch):
+    def open_another_first(wanted, **options):
+        yield from open_fences([each._replace(command="the other run") for each in wanted], **options)
+        return (yield from open_fences(wanted, **options))
+
+    world, open_fences = shop(), fence.open_fences
+    monkeypatch.setattr(fence, "open_fences", open_another_first)
+    with pytest.raises(BadRequest, match="has begun or ended meanwhile"):
+        SavedKeyspace(world).restore()
+    assert [each.command for each in world.topology.state.fences] == ["the other run"]
+
+
+def test_restore_writes_the_marker_that_another_one_has_deleted_during_its_checks():
+    def finish_other(_):
+        perform(world, lift_fences(other))
+        world.client().delete(MARKER_KEY)
+
+    world = shop()
+    saved = SavedKeyspace(world)
+    other = leave_unfinished(saved, tag=b"acme")
+    leave_unfinished(saved, tag=b"globex", confirm_deletions=finish_other)
+    assert world.client().exists(MARKER_KEY)
+
+
+def test_restore_of_missing_keys_runs_beside_the_fence_of_an_empty_keyspace():
+    saved = SavedKeyspace(shop())
+    leave_unfinished(saved, "copy", overwrite=False, prefix=b"ticket/{acme}")
+    assert saved.restore("copy", if_absent=True, prefix=b"ticket/{globex}")["copy"].restored == 4
 
 
 def test_backup_is_degraded_by_a_fence_whose_marker_was_deleted():
@@ -292,7 +362,7 @@ def test_restore_that_fails_before_its_first_key_lifts_its_fence():
     world = shop()
     saved = SavedKeyspace(world)
     saved.client.before["put"] = interrupt
-    with pytest.raises(Unauthorized, match=r"revoked$"):
+    with pytest.raises(Unauthorized, match=r"revoked; no key was restored; if backups.*--abandon"):
         saved.restore()
     world.client().put(ACME[0], "2")
 
@@ -349,8 +419,7 @@ def test_lifted_fence_stops_the_restore_that_is_still_running(value):
     client.put(ACME[0], value)
 
     def lift_and_write():
-        (fence,) = world.topology.state.fences
-        perform(world, lift_fences(fence.id))
+        perform(world, lift_fences(world.topology.state.fences[0].id))
         client.put(ACME[0], "new")
 
     saved.client.before["put_many"] = lift_and_write
