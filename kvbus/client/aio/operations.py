@@ -70,7 +70,7 @@ class AsyncOperations(AsyncDriver):
         return self._start(requests.put(FutureOperation, self._defaults, key, value, ctx, options))
 
     @markcoroutinefunction
-    def put_if_absent(self, key: Text, value: Value, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
+    def put_yielding(self, key: Text, value: Value, **options: Unpack[WriteOptions]) -> ReplyFuture[PutReply]:
         """Create a key of an AP keyspace without replacing a concurrent write. This is not a public interface.
 
         Several such puts of one key can succeed, so they cannot serve as a lock.

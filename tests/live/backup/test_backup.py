@@ -31,6 +31,7 @@ from tests.live.cluster_commands import kvbus
 from tests.live.command_server import environment
 from tests.live.local_cluster import local_cluster, run_kvbus
 from tests.live.polling import wait_for
+from tests.live.restores import wait_for_restored_key
 
 pytestmark = pytest.mark.tier("data")
 MOMENT = {"time_ms": ANY, "cursor": None}
@@ -219,13 +220,21 @@ def test_ctrl_c_reports_that_the_restore_is_unfinished(single, tmp_path):
     restore = started(single, "restore", tmp_path, "--ks", "default", "--into", "stopped")
     signal.signal(signal.SIGINT, previous)
     with Client(single.addresses, keyspace="stopped") as client, restore:
-        wait_for(lambda: next(iter(client.scan(b"e/", page_keys=1)), None))
+        wait_for_restored_key(client, b"e/")
         restore.send_signal(signal.SIGINT)
         said = restore.communicate(timeout=30)[0]
+        (fence,) = client.topology()["fences"]
+    abandon = f"kvbus restore --abandon {fence['id']}"
     assert (restore.returncode, said) == (
         130,
-        "interrupted; the restore is unfinished, so run the same command again\n",
+        "interrupted; the restore is unfinished, so run the same command again; until then, its keys stay fenced, "
+        f"unless you abandon it with: {abandon}\n",
     )
+    finish = f"kvbus restore {tmp_path} --ks default --into stopped"
+    assert f"finish it with: {finish}; or abandon it with: {abandon}" in kvbus(single, "check", code=1)
+    assert json.loads(kvbus(single, "status", "-o", "json"))["restores"] == [fence]
+    assert "is abandoned" in kvbus(single, *abandon.split()[1:])
+    assert contents(single, "stopped")
 
 
 def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
@@ -234,7 +243,7 @@ def test_interrupted_restore_runs_again_without_overwrite(single, tmp_path):
     arguments = ("restore", tmp_path, "--ks", "default", "--into", "resumed", "--prefix", "d/")
     kvbus(single, "keyspace", "add", "resumed")
     with Client(single.addresses, keyspace="resumed") as client, started(single, *arguments) as restore:
-        wait_for(lambda: next(iter(client.scan(b"d/", page_keys=1)), None))
+        wait_for_restored_key(client, b"d/")
         restore.kill()
         assert client.get(MARKER_KEY).values
     assert "unfinished restore" in kvbus(single, *arguments[:-2], code=1)
@@ -286,7 +295,7 @@ def test_interrupted_overwrite_makes_the_next_backup_degraded(single, tmp_path):
     kvbus(single, "keyspace", "add", "merged")
     arguments = ("restore", tmp_path, "--ks", "default", "--into", "merged", "--prefix", "h/", "--overwrite")
     with Client(single.addresses, keyspace="merged") as client, started(single, *arguments) as restore:
-        wait_for(lambda: next(iter(client.scan(b"h/", page_keys=1)), None))
+        wait_for_restored_key(client, b"h/")
         restore.kill()
     assert "was unfinished" in kvbus(single, "backup", tmp_path, "--ks", "merged", "--keep", 1, code=1)
     assert "unfinished restore" in kvbus(

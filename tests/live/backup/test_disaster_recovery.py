@@ -15,9 +15,9 @@ import pytest
 from kvbus import Client
 from tests.live.command_server import environment
 from tests.live.local_cluster import run_kvbus
-from tests.live.polling import wait_for
 from tests.live.ports import free_base_port
 from tests.live.rehearsals import export, shell, steps
+from tests.live.restores import wait_for_restored_key
 from tests.tidy.tree import CHECKOUT
 
 pytestmark = pytest.mark.tier("data")
@@ -29,7 +29,7 @@ KEYS = {b"key%d" % number: b"v" for number in range(10_000)}
 
 def interrupt(arguments, client):
     with subprocess.Popen([sys.executable, "-m", "kvbus", *arguments], env=environment()) as restore:
-        wait_for(lambda: next(iter(client.scan(b"key", page_keys=1)), None))
+        wait_for_restored_key(client, b"key")
         restore.kill()
 
 

@@ -18,14 +18,14 @@ def test_put_creates_only_a_key_without_a_value(settings):
     # Two of the five nodes forward the put.
     for name in world.names:
         with pytest.raises(Conflict, match="exists already"):
-            world.client(name).put_if_absent("present", "created")
+            world.client(name).put_yielding("present", "created")
     for name, key in zip(world.names, ("deleted", "expired", "unknown"), strict=False):
-        world.client(name).put_if_absent(key, "created", ttl_ms=60_000)
+        world.client(name).put_yielding(key, "created", ttl_ms=60_000)
         reply = client.get(key, cl="all", with_ttl=True)
         assert (reply.values, reply.ttl_ms) == ([b"created"], pytest.approx(60_000, abs=1000))
     assert client.get("present").value == b"new"
     with pytest.raises(Unsupported):
-        cluster("cp", 1, values={}).client().put_if_absent("key", "created")
+        cluster("cp", 1, values={}).client().put_yielding("key", "created")
 
 
 @pytest.mark.parametrize(("key", "pause_seconds"), [("unknown", 5), ("deleted", 200)])
@@ -36,7 +36,7 @@ def test_put_loses_against_an_earlier_put_that_it_could_not_see(settings, key, p
     world.timeline.run(5)
     world.client("n3").put(key, "new")
     world.timeline.run(pause_seconds)
-    world.client("n1").put_if_absent(key, "old")
+    world.client("n1").put_yielding(key, "old")
     assert world.client("n1").get(key).value == b"old"
     world.heal()
     world.timeline.run(10)
@@ -52,6 +52,6 @@ def test_coordinator_that_has_missed_a_write_asks_its_quorum(settings):
     client.delete("deleted", cl="all")
     engine.apply([*before], [*before.values()])
     with pytest.raises(Conflict):
-        world.client("n3").put_if_absent("present", "old")
-    world.client("n3").put_if_absent("deleted", "created")
+        world.client("n3").put_yielding("present", "old")
+    world.client("n3").put_yielding("deleted", "created")
     assert [reply.values for reply in world.client().get_many(KEYS, cl="all")] == [[b"new"], [b"created"]]

@@ -6,6 +6,7 @@ Each seed interrupts every kind of call at random moments. The oracle is the sam
 import asyncio
 from contextlib import contextmanager, suppress
 from inspect import getmembers, iscoroutinefunction
+from itertools import count
 from random import Random
 from typing import Annotated
 
@@ -38,11 +39,13 @@ KEYSPACES = {
     "default": {"mode": "cp", "placement": "tags", "history_ms": 3_600_000},
     "typed": {"mode": "cp", "typed": True},
     "siblings": {},
+    "newest": {"conflicts": "newest"},
 }
 pytestmark = pytest.mark.kvbus(mode="sim", nodes=1, keyspaces=KEYSPACES)
 seeded = pytest.mark.parametrize("rng", range(2), indirect=True)
 
 DEADLINE_MS = 300
+NEW_KEYS = count()
 OUTAGE_ERRORS = (RequestTimeout, Unreachable, NoQuorum, Overloaded, Conflict, LockTimeout)
 # A listing fetches 1,000 keys at a time.
 NUMBERS = {f"{number:04}": number for number in range(1100)}
@@ -139,6 +142,7 @@ BLOCKING_CALLS = {
 }
 SHARED_CALLS = {
     "put": lambda client, key: client.put(key, "1"),
+    "put_yielding": lambda client, key: client.put_yielding(f"{key}/{next(NEW_KEYS)}", "1", keyspace="newest"),
     "get": lambda client, key: client.get(key),
     "exists": lambda client, key: client.exists(key),
     "delete": lambda client, key: client.delete(key),

@@ -22,7 +22,7 @@ PAGE_KEYS, SLICE_KEYS, BULK_KEYS, SHORT_TTL_MS = 20, 22, 50, 300
 MODES = pytest.mark.parametrize("mode", ["ap", "cp"])
 USUAL = [(f"t{number % 7}", number) for number in range(300)]
 UNUSUAL = ["bare", ("a b", 1), ("é", "x"), ("t1", -5), ("t2", UUID(int=7)), ("t3", ""), ("t4", 1, 2)]
-FOREIGN = [b"d/foreign#", b"d/{t1}#%d7#", b"d/{t2}#\xff#", b"d/{t3}#a#\nd/{t3}#b#", b"d/{t4}#a"]
+FOREIGN = [b"d/{foreign", b"d/{t1}#%d7#", b"d/{t2}#\xff#", b"d/{t3}#a#\nd/{t3}#b#", b"d/{t4}#a"]
 INVALID = [b"", b"{", b"[1]", b"{},{}", b"\xff"]
 PADDED = b' {"n": 0}\n'
 

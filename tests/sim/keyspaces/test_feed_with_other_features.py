@@ -13,6 +13,7 @@ from kvbus.config.keyspace_plan import plan_keyspaces
 from kvbus.config.loader import load_config
 from kvbus.config.schema import KeyspaceSection
 from kvbus.core.authorization import Grant
+from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.capabilities import BUILT_IN
 from kvbus.sim.disk import MemoryDisk
 from kvbus.transfer.dump_info import with_dump_info
@@ -186,7 +187,10 @@ def backups_and_dumps(cluster, client, consumer, monkeypatch):
     saved.client.before["put"] = lambda: cluster.sleep(2)
     saved.restore("copy")
     cluster.sleep(2)
-    assert all(len(key) == 7 for key in history_keys(cluster.world, "n1") if key[:4] != default_space)
+    # The history starts after the restored keys, so it holds at most the deletion of the restore's marker.
+    keys = [key for key in history_keys(cluster.world, "n1") if key[:4] != default_space and len(key) > 7]
+    assert all(MARKER_KEY in record for record in cluster.world.processes["n1"].engine.multi_get(keys))
+    assert len(keys) <= 1
     keyspaces = client.hello()["keyspaces"]
     assert keyspaces["copy"]["history_ms"] == HISTORY_MS
     assert [entry.key for entry in client.scan(keyspace="copy")] == [b"key"]

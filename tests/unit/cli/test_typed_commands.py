@@ -133,7 +133,7 @@ def awaitable(client):
     async def call(name, *arguments, **options):
         return getattr(client, name)(*arguments, **options)
 
-    return SimpleNamespace(**{name: partial(call, name) for name in ("get", "put", "put_if_absent", "put_many", "cas")})
+    return SimpleNamespace(**{name: partial(call, name) for name in ("get", "put", "put_yielding", "put_many", "cas")})
 
 
 @pytest.mark.parametrize(("mode", "if_absent"), [("ap", False), ("ap", True), ("cp", False), ("cp", True)])

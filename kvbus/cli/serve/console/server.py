@@ -107,7 +107,7 @@ class _Console:
 
     async def _create(self, call: Call) -> Response:
         value = await keys.read_value(call)
-        reply = await call.user.client.put_if_absent(call.arguments["key"], value, **call.options(_TTL))
+        reply = await call.user.client.put_yielding(call.arguments["key"], value, **call.options(_TTL))
         return JSONResponse({"degraded": reply.degraded})
 
     async def _touch(self, call: Call) -> Response:
