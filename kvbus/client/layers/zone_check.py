@@ -15,6 +15,7 @@ from kvbus.client.values.index_fields import loaded_value
 
 _EARLIEST = '"0001-01-01T00:00+23:59"'
 _SAMPLE_KEYS = 8
+_MAX_SCOPES = 4096
 
 
 class AsyncZoneCheck[T]:
@@ -22,19 +23,23 @@ class AsyncZoneCheck[T]:
 
     def __init__(self, stored: AsyncStoredIndex, view: View[T]) -> None:
         self._stored, self._view = stored, view
-        # The number of each such field, and whether its times have a zone.
-        self._fitting = set[tuple[int, bool]]()
+        # The number of each such field, and for times without a zone, the records that have none. A time with a zone
+        # fits the whole index, because the records without one then count as UTC.
+        self._fitting = set[tuple[object, ...]]()
 
     async def run(self, query: Query) -> None:
         """Raise ``TypeError`` if a time in the query has a zone and the records have none, or the reverse."""
         for at, zone in query.conditions.times():
-            if (at, zone) in self._fitting:
+            scope = (at,) if zone else (at, query.arguments["prefix"], *query.arguments["equal"][:at])
+            if scope in self._fitting:
                 continue
             field = self._stored.definition.fields[at]
             records = await self._first(query, at, reverse=False) | await self._first(query, at, reverse=True)
             require_comparable(field, zone, {key: loaded_value(field, record) for key, record in records.items()})
+            if len(self._fitting) == _MAX_SCOPES:
+                self._fitting.clear()
             if records:
-                self._fitting.add((at, zone))
+                self._fitting.add(scope)
 
     async def _first(self, query: Query, at: int, *, reverse: bool) -> dict[Key, T]:
         """Return the first valid record with a time in the field ``at`` that the earlier fields select, if any."""

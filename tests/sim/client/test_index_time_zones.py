@@ -105,3 +105,12 @@ async def test_asyncio_client_refuses_a_local_time_in_a_collection_without_a_typ
         await (index := reminders.index("time:due")).create()
         with pytest.raises(TypeError, match="time zone"):
             await index.count(end=NAIVE)
+
+
+def test_time_without_a_zone_is_checked_for_each_selection(kvbus_cluster):
+    reminders = kvbus_cluster.client().collection("r/", Reminder)
+    reminders.put_many({(0,): Reminder(NAIVE, "anna"), (1,): Reminder(AWARE, "ben")})
+    index = reminders.index("owner", "due")
+    index.create()
+    assert index.count(("anna",), end=NAIVE + HOUR) == 1
+    assert_refused(index, "ben", end=NAIVE + HOUR)
