@@ -19,8 +19,8 @@ _UUID_BYTES = 16
 _RANDOM_UUID = re.compile(
     rb"[0-9a-f]{8}(-?)[0-9a-f]{4}\1[47][0-9a-f]{3}\1[89ab][0-9a-f]{3}\1[0-9a-f]{12}", re.IGNORECASE
 )
-_PLACEHOLDER = b"#"
-"""The start of the hash tag of a job that was given none. Such a tag names no tenant."""
+_PLACEHOLDER = re.compile(rb"#(?:[0-9a-f]{4})?")
+"""The hash tag of a job that was given none. Such a tag names no tenant."""
 
 
 def owners_of(once: bytes, keys: Iterable[bytes]) -> bytes:
@@ -28,7 +28,7 @@ def owners_of(once: bytes, keys: Iterable[bytes]) -> bytes:
     if _is_random(once):
         return b""
     tags = (prefix_tag("tags", key) for key in keys)
-    tenants = (tag for tag in tags if tag and not tag.startswith(_PLACEHOLDER))
+    tenants = (tag for tag in tags if tag and not _PLACEHOLDER.fullmatch(tag))
     return b"".join(dict.fromkeys(crc32(tag).to_bytes(_DIGEST_BYTES) for tag in tenants))
 
 
