@@ -31,10 +31,10 @@ def require_upgraded_members(survey: Survey) -> None:
         )
 
 
-def open_fences(wanted: Sequence[RestoreFence], *, replaces: Sequence[int]) -> Procedure[int]:
+def open_fences(wanted: Sequence[RestoreFence], *, replaces: Sequence[RestoreFence]) -> Procedure[int]:
     """Open fences that differ only in their keyspaces, and return their id once the members know them.
 
-    ``replaces`` must have the ids of exactly those fences that the new ones cover.
+    ``replaces`` must be exactly those fences that the new ones cover.
 
     Raises:
         ClientError: The change has failed, or has not reached a member that responds.
@@ -48,7 +48,8 @@ def open_fences(wanted: Sequence[RestoreFence], *, replaces: Sequence[int]) -> P
         "partitions": sorted(first.partitions),
         "markers": [each.marker for each in wanted],
         "command": first.command,
-        "replaces": replaces,
+        "replaces": [each.id for each in replaces],
+        "marked": [each.id for each in replaces if each.marker],
     }
     survey = yield from change_topology("fence", fields, has_epoch=True)
     for each in survey.fences:
@@ -101,7 +102,7 @@ async def opened_fence(
     The block precedes the first key. If it fails, the fences are therefore lifted again, unless they have taken over
     keys that an earlier run has left half restored.
     """
-    replaces = [*dict.fromkeys(old.id for old in survey.fences if any(new.covers(old) for new in wanted))]
+    replaces = [old for old in survey.fences if any(new.covers(old) for new in wanted)]
     with advice_on_failure(None, warn):
         fence = wanted[0]._replace(id=await driver.run(open_fences(wanted, replaces=replaces)))
     with advice_on_failure(fence, warn):

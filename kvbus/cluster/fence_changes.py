@@ -20,12 +20,14 @@ _MAX_MARKER_CHARACTERS = 8192
 class FenceRequest(NamedTuple):
     """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen.
 
-    ``replaces`` has the ids of the covered fences as the restore has found them. Its checks are valid only for those.
+    ``replaces`` has the ids of the covered fences as the restore has found them, and ``marked`` those of the ones
+    with a marker. The restore's checks are valid only while both are unchanged.
     """
 
     fences: Sequence[RestoreFence]
     epoch: int
     replaces: Sequence[int]
+    marked: Sequence[int]
 
     @classmethod
     def parse(cls, fields: Mapping[str, object]) -> FenceRequest:
@@ -49,7 +51,7 @@ class FenceRequest(NamedTuple):
             RestoreFence(0, name, selection, partitions, name in unreadable, command, marker)
             for name, marker in zip(names, markers, strict=True)
         ]
-        return cls([*dict.fromkeys(fences)], epoch, _list_of(int, fields, "replaces"))
+        return cls([*dict.fromkeys(fences)], epoch, _list_of(int, fields, "replaces"), _list_of(int, fields, "marked"))
 
     def open(self, document: Document) -> Document:
         """Add the fences, unless that has happened after ``epoch``. They replace the fences that they cover.
@@ -62,7 +64,8 @@ class FenceRequest(NamedTuple):
         if set(self.fences) <= {each._replace(id=0) for each in document.fences if each.id > self.epoch}:
             return document
         covered = [each for each in document.fences if any(new.covers(each) for new in self.fences)]
-        if {each.id for each in covered} != {*self.replaces}:
+        found = {each.id for each in covered}, {each.id for each in covered if each.marker}
+        if found != ({*self.replaces}, {*self.marked}):
             raise BadRequest(
                 "another restore of these keys has begun or ended meanwhile, so nothing was restored; see kvbus "
                 "status, and run the command again if it is still needed"

@@ -15,6 +15,7 @@ from kvbus.consensus.leader import LeaderState
 from kvbus.core.backup.marker import MARKER_KEY
 from kvbus.core.backup.selection import KeySelection
 from kvbus.core.topology.features import REQUIRED
+from kvbus.core.topology.fences import RestoreFence
 from tests.sim.support.backups import back_up, perform
 from tests.sim.support.node_requests import ask, refusal
 from tests.sim.support.old_members import run_old_version
@@ -323,6 +324,20 @@ def test_restore_does_not_take_over_a_fence_that_was_opened_after_its_checks(mon
     with pytest.raises(BadRequest, match="has begun or ended meanwhile"):
         SavedKeyspace(world).restore()
     assert [each.command for each in world.topology.state.fences] == ["the other run"]
+
+
+def test_restore_does_not_take_over_a_fence_whose_run_has_begun_to_write_after_its_checks(monkeypatch):
+    def mark_first(wanted, **options):
+        yield from fence.set_markers(other, [wanted[0]._replace(marker="the other run")])
+        return (yield from open_fences(wanted, **options))
+
+    world, open_fences = shop(), fence.open_fences
+    saved = SavedKeyspace(world)
+    other = perform(world, open_fences([RestoreFence(0, "copy", KeySelection())], replaces=[]))
+    monkeypatch.setattr(fence, "open_fences", mark_first)
+    with pytest.raises(BadRequest, match="has begun or ended meanwhile"):
+        saved.restore("copy", overwrite=False)
+    assert [each.marker for each in world.topology.state.fences] == ["the other run"]
 
 
 def test_restore_writes_the_marker_that_another_one_has_deleted_during_its_checks():
