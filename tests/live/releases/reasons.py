@@ -28,7 +28,14 @@ class Break(Reason):
         return super().explains(row, before, now) and self.text in listed_breaks()
 
 
-REASONS = []
+REASONS = [
+    Break(
+        r"bank: collection\.(items|keys)\(limit=1\)",
+        r"\[",
+        "raises BadRequest",
+        "A page of one hash tag needs a placement that sorts",
+    ),
+]
 
 _SLOWDOWN, _NOISE_SECONDS = 3, 0.1
 
