@@ -49,7 +49,7 @@ def open_fences(wanted: Sequence[RestoreFence], *, replaces: Sequence[RestoreFen
         "markers": [each.marker for each in wanted],
         "command": first.command,
         "replaces": [each.id for each in replaces],
-        "marked": [each.id for each in replaces if each.marker],
+        "with_markers": [each.id for each in replaces if each.marker],
     }
     survey = yield from change_topology("fence", fields, has_epoch=True)
     for each in survey.fences:

@@ -20,14 +20,14 @@ _MAX_MARKER_CHARACTERS = 8192
 class FenceRequest(NamedTuple):
     """The fences that a restore asks for, without their id. ``epoch`` is the newest one that the restore has seen.
 
-    ``replaces`` has the ids of the covered fences as the restore has found them, and ``marked`` those of the ones
+    ``replaces`` has the ids of the covered fences as the restore has found them, and ``with_markers`` those of the ones
     with a marker. The restore's checks are valid only while both are unchanged.
     """
 
     fences: Sequence[RestoreFence]
     epoch: int
     replaces: Sequence[int]
-    marked: Sequence[int]
+    with_markers: Sequence[int]
 
     @classmethod
     def parse(cls, fields: Mapping[str, object]) -> FenceRequest:
@@ -51,7 +51,9 @@ class FenceRequest(NamedTuple):
             RestoreFence(0, name, selection, partitions, name in unreadable, command, marker)
             for name, marker in zip(names, markers, strict=True)
         ]
-        return cls([*dict.fromkeys(fences)], epoch, _list_of(int, fields, "replaces"), _list_of(int, fields, "marked"))
+        return cls(
+            [*dict.fromkeys(fences)], epoch, _list_of(int, fields, "replaces"), _list_of(int, fields, "with_markers")
+        )
 
     def open(self, document: Document) -> Document:
         """Add the fences, unless that has happened after ``epoch``. They replace the fences that they cover.
@@ -65,7 +67,7 @@ class FenceRequest(NamedTuple):
             return document
         covered = [each for each in document.fences if any(new.covers(each) for new in self.fences)]
         found = {each.id for each in covered}, {each.id for each in covered if each.marker}
-        if found != ({*self.replaces}, {*self.marked}):
+        if found != ({*self.replaces}, {*self.with_markers}):
             raise BadRequest(
                 "another restore of these keys has begun or ended meanwhile, so nothing was restored; see kvbus "
                 "status, and run the command again if it is still needed"
